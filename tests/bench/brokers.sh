@@ -3,9 +3,11 @@
 #
 # $sync_ms (default 0) adds that many milliseconds to every sync of either broker, by preloading slow_disk.c.
 # $read_ms does the same for reads. With $tls set to 1, Warren's AMQP clients and its nodes use TLS.
+# With $volumes set to 1, each node has a volume of its own that is as slow as a cloud's: see limits.sh.
 #
 # WARREN_BENCH_RABBITMQ: the script rabbitmq.sh, or another that runs RabbitMQ with the same commands and ports. Without it
 #   only Warren is measured. It has to pass SYNC_MS, READ_MS and LD_PRELOAD on to its nodes.
+#   If VOLUMES is set, node N keeps its data in VOLUMES/N/data.
 #   If MQTT_BASE is set, its nodes also serve MQTT from that port on, with `mqtt.prefetch` set to MQTT_PREFETCH.
 #   If STOMP_BASE is set, they serve STOMP from that port on, and over WebSocket from 20 above it.
 #   If STREAM_BASE is set, they serve the stream protocol from that port on, and advertise the host localhost.
@@ -19,6 +21,8 @@
 
 # shellcheck source-path=SCRIPTDIR source=../../deploy/prepare.sh
 . "$TOP/deploy/prepare.sh"
+# shellcheck source-path=SCRIPTDIR source=limits.sh
+. "$TOP/tests/bench/limits.sh"
 
 BENCH=$(realpath -m "${WARREN_BENCH_DIR:-$HOME/.cache/warren-bench}")
 export WARREN_CLUSTER_DIR=$BENCH/cluster
@@ -33,7 +37,7 @@ failed=0
 running=''
 # The processes in the background that must not outlive the script.
 clients=()
-sync_ms=${sync_ms:-0} read_ms=${read_ms:-0} tls=${tls:-0}
+sync_ms=${sync_ms:-0} read_ms=${read_ms:-0} tls=${tls:-0} volumes=${volumes:-0}
 # How far above its AMQP ports Warren has those with TLS.
 TLS_OFFSET=30
 
@@ -95,6 +99,7 @@ facts() {
   echo "sync_ms=$sync_ms"
   echo "read_ms=$read_ms"
   echo "tls=$tls"
+  echo "volumes=$volumes"
 }
 
 # base_of BROKER: its first port for the protocol $scheme, by default AMQP.
@@ -123,7 +128,7 @@ pids_of() {
 
 # start BROKER: starts an empty cluster, after checking for running brokers that would distort the measurement.
 start() {
-  local other busy pid slower=(env LD_PRELOAD=) script=$WARREN_BIN/deploy/cluster.sh
+  local other busy pid n slower=(env LD_PRELOAD=) script=$WARREN_BIN/deploy/cluster.sh
   for other in warren rabbitmq mosquitto; do
     [ -n "$(pids_of $other)" ] || continue
     busy="Something listens on port $(base_of $other) or one of the next"
@@ -132,8 +137,18 @@ start() {
   done
   running=$1
   if [ "$sync_ms$read_ms" != 00 ]; then slower+=("SYNC_MS=$sync_ms" "READ_MS=$read_ms" "LD_PRELOAD=$SLOW_DISK"); fi
+  if [ "$volumes" = 1 ]; then
+    mount_volumes
+    slower+=("VOLUMES=$BENCH/volumes")
+  fi
   if [ "$1" = warren ]; then
     rm -rf "$WARREN_CLUSTER_DIR"
+    if [ "$volumes" = 1 ]; then
+      for n in $(seq "$nodes"); do
+        mkdir -p "$WARREN_CLUSTER_DIR/node$n"
+        ln -s "$BENCH/volumes/$n/data" "$WARREN_CLUSTER_DIR/node$n/data"
+      done
+    fi
     [ -x "$script" ] || script=$TOP/deploy/cluster.sh
     [ "$tls" = 0 ] || slower+=("WARREN_TLS_BASE=$((WARREN_AMQP_BASE + TLS_OFFSET))")
     "${slower[@]}" "WARREN_NODES=$nodes" "$script" up
@@ -167,6 +182,8 @@ stop() {
   else
     bash "$RABBITMQ" down
   fi >>"$out/runs/log" 2>&1 || die "$1 did not stop: $out/runs/log"
+  [ "$volumes" = 0 ] || unmount_volumes
+  remove_processor_limits
   running=''
 }
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Warren and RabbitMQ under the same load on this machine, one after the other in several rounds.
 #   compare.sh --out DIR [--rounds N] [--seconds S] [--warmup S] [--only warren|rabbitmq] [--workloads LETTERS]
-#              [--nodes N] [--waiting N] [--spread] [--sync-ms MS] [--read-ms MS] [--tls]
+#              [--nodes N] [--waiting N] [--spread] [--sync-ms MS] [--read-ms MS] [--tls] [--volumes]
 # Workloads: a  1 queue, 16 B, up to 1,000 unconfirmed messages      g  consuming those
 #            b  the same with 1 KiB                                  h  a topic exchange of 10 and of 10,000 bindings
 #            c  1 KiB, waiting for each confirm                         (Warren alone)
@@ -29,6 +29,7 @@
 # nothing else is said; RabbitMQ is measured with quorum queues, and with classic queues, which only one node has.
 # With --sync-ms every sync takes MS milliseconds longer, as on a network volume, and with --read-ms every read.
 # With --tls, Warren's clients and the links between its nodes use TLS. RabbitMQ's do not.
+# With --volumes, each node has a volume like a cloud's default: ext4, 3,000 requests and 125 MiB a second. It needs root.
 # Writes DIR/compare.md, DIR/compare.json and each run's result to DIR/runs. The status is 0 if every run succeeded.
 # The environment: see brokers.sh.
 set -euo pipefail
@@ -54,6 +55,7 @@ while [ $# -gt 0 ]; do
     --sync-ms) sync_ms=${2:?} ;;
     --read-ms) read_ms=${2:?} ;;
     --tls) tls=1; shift; continue ;;
+    --volumes) volumes=1; shift; continue ;;
     --spread) spread=1; shift; continue ;;
     -h | --help) usage; exit 0 ;;
     *) usage >&2; exit 64 ;;

@@ -22,6 +22,7 @@ CURVES = {
     "connections": "connections",
     "bindings": "bindings of a topic exchange",
     "nodes": "nodes",
+    "scale": "nodes of 0.15 cores",
     **{
         f"sync_{nodes}_{window}": f"ms that a sync takes longer ({called}, {window:,} unconfirmed at most)"
         for nodes, called in ((1, "one node"), (3, "3 nodes"))

@@ -5,6 +5,7 @@
 # size (16 B to 1 MiB), window (unconfirmed messages), queues (1 to 1,000), connections (publishers, and as many
 # consumers, over ten queues), bindings (of a topic exchange, transient queue), nodes (1, 3, 5), sync (syncs that take 0
 # to 20 ms longer; on 1 and 3 nodes, with up to 1, 1,000 and 10,000 unconfirmed messages).
+# Only if it is named: scale (Warren on 3, 6 and 9 nodes of 0.15 cores, each with four busy queues); it needs root.
 # Default: 3 s after 1 s of warmup for each point, all curves. What is not varied is 1 publisher, 1 consumer, 1 durable
 # queue on 3 nodes, persistent messages of 1 KiB, up to 1,000 unconfirmed, prefetch 500, an acknowledgement for every 100.
 # Writes DIR/curves.md, DIR/curves.json and DIR/CURVE.svg. The status is 0 if every run succeeded.
@@ -32,7 +33,7 @@ while [ $# -gt 0 ]; do
 done
 if [ -z "$out" ] || ! [[ $only =~ ^(warren|rabbitmq|)$ ]]; then usage >&2; exit 64; fi
 for curve in ${curves//,/ }; do
-  [[ ,$ALL, == *,$curve,* ]] || { say "No such curve: $curve"; usage >&2; exit 64; }
+  [[ ,$ALL,scale, == *,$curve,* ]] || { say "No such curve: $curve"; usage >&2; exit 64; }
 done
 
 # Default acknowledgement options.
@@ -99,6 +100,17 @@ for broker in "${brokers[@]}"; do
       say "== starting $broker, $nodes nodes"
       start "$broker"
       point nodes "$nodes" --size 1024 --confirm 1000
+      stop "$broker"
+    done
+  fi
+  if [[ ,$curves, == *,scale,* && $broker == warren ]]; then
+    for nodes in 3 6 9; do
+      say "== starting $broker, $nodes nodes with a share of a core each"
+      WARREN_CLUSTER_QUEUE_LEADER_LOCATOR=balanced start "$broker"
+      mapfile -t pids < <(pids_of "$broker")
+      limit_processors 15 "${pids[@]}"
+      busy=$((4 * nodes))
+      spread=1 point scale "$nodes" --size 1024 --confirm 500 --queues $busy --publishers $busy --consumers $busy
       stop "$broker"
     done
   fi

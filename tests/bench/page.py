@@ -50,6 +50,8 @@ def shown(rows):
 
 
 def ratio(value):
+    if value is None:
+        return "-"
     text = f"{value:.0f}" if value >= 10 else f"{value:.1f}" if value >= 1 else f"{value:.2f}"
     return text if value >= 1 else f"**{text}**"
 
@@ -99,7 +101,7 @@ def losses(disks):
                 ("rabbitmq", "warren_is_better"),
                 ("classic", "warren_is_better_than_classic"),
             ):
-                if row[key] < 1:
+                if row[key] is not None and row[key] < 1:
                     lines.append(
                         [
                             row["what"] + disk,
@@ -242,6 +244,15 @@ def failover(results):
     )
 
 
+def scale(runs):
+    rates = {int(nodes): run["consumed"]["per_s"] for nodes, run in runs.items()}
+    rows = [
+        [str(nodes), number(rate), ratio(rate / rates[min(rates)])]
+        for nodes, rate in sorted(rates.items())
+    ]
+    return table(["nodes", "messages/s", "against three nodes"], rows)
+
+
 def pause_of(found):
     return "{median:.2f} ({min:.2f} to {max:.2f})".format(**found["pause_s"])
 
@@ -252,6 +263,7 @@ def main():
         result("slow/compare.json"),
         result("failover/survival.json")["results"],
     )
+    cloud = result("cloud/compare.json")
     facts, rows, slow_rows = quick["facts"], shown(quick["rows"]), shown(slow["rows"])
     machine = (
         f"{facts['cores']} cores of an {facts['cpu']}"
@@ -268,7 +280,11 @@ def main():
         throughput=throughput(rows),
         quick=comparison(rows),
         slow=comparison(slow_rows),
-        losses=losses({"": quick["rows"], "; slow disk": slow["rows"]}),
+        cloud=comparison(shown(cloud["rows"])),
+        scale=scale(result("scale/curves.json")["curves"]["scale"]["warren"]),
+        losses=losses(
+            {"": quick["rows"], "; slow disk": slow["rows"], "; cloud's volumes": cloud["rows"]}
+        ),
         latency=latency(result("load/curves.json")["curves"]["load"]),
         failover=failover(survival["failover"]),
         frozen_warren=pause_of(survival["freeze"]["warren"]),

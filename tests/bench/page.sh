@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures the shipped build beside RabbitMQ, and writes the guide's page of measurements, its charts and the README's rows.
 #   page.sh [DIR]
-# It takes about 25 minutes on 2 cores, needs root for RabbitMQ, and needs the machine for itself.
+# It takes about 40 minutes on 2 cores, needs root and version 1 of control groups, and needs the machine for itself.
 # DIR (a new one in WARREN_BENCH_DIR) keeps each run's result. Parts that are complete there are not measured again, so a
 # run that was interrupted can go on. The environment: see brokers.sh.
 set -euo pipefail
@@ -14,12 +14,9 @@ export WARREN_BENCH_RABBITMQ=${WARREN_BENCH_RABBITMQ:-$HERE/rabbitmq.sh}
 
 case ${1:-} in -*) usage; exit 0 ;; esac
 out=${1:-$BENCH/page-$(date +%s)}
-if [ -z "${WARREN_BIN:-}" ]; then
-  prepare_build
-  BUILD_PROFILE=release
-  build 'the shipped program' cargo build --release --locked --package warren-broker
-  export WARREN_BIN=$CARGO_TARGET_DIR/release
-fi
+can_limit || die "The page needs root, and version 1 of control groups"
+WARREN_BIN=${WARREN_BIN:-$("$TOP/deploy/optimize.sh")} || exit
+export WARREN_BIN
 mkdir -p "$out"
 program=$(cksum <"$WARREN_BIN/warren")
 [ ! -e "$out/program" ] || [ "$(<"$out/program")" = "$program" ] || die "$out has the results of another build"
@@ -32,8 +29,10 @@ part() {
   touch "$out/$1/complete"
 }
 
-part quick compare.sh --seconds 3 --warmup 1 --workloads abcfgilnstuwy
+part quick compare.sh --seconds 3 --warmup 1 --workloads abcfgilmnstuwyMPR
 part slow compare.sh --seconds 3 --warmup 1 --workloads bclny --sync-ms 5
+part cloud compare.sh --seconds 3 --warmup 1 --workloads bcstM --sync-ms 1 --volumes
+part scale curves.sh --curves scale --only warren --seconds 10 --warmup 4
 part load curves.sh --curves load
 part failover survival.sh --measures failover,freeze --rounds 3
 part mqtt mqtt.sh --sync-ms 0 --workloads bdef

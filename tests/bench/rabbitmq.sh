@@ -48,11 +48,11 @@ configure() {
 }
 
 launch() {
-  local own=$DIR/$1
+  local own=$DIR/$1 data=${VOLUMES:-$DIR}/$1/data
   rm -f "$own/pid"
   inside "RABBITMQ_NODENAME=rabbit$1@localhost" "RABBITMQ_DIST_PORT=$((20000 + BASE + $1 - 1))" "RABBITMQ_PID_FILE=$own/pid" \
     "RABBITMQ_CONFIG_FILE=$own/rabbitmq.conf" "RABBITMQ_ENABLED_PLUGINS_FILE=$own/enabled_plugins" "RABBITMQ_LOG_BASE=$own" \
-    "RABBITMQ_MNESIA_BASE=$own/data" setsid -f /usr/lib/rabbitmq/bin/rabbitmq-server >>"$own/output" 2>&1 </dev/null
+    "RABBITMQ_MNESIA_BASE=$data" setsid -f /usr/lib/rabbitmq/bin/rabbitmq-server >>"$own/output" 2>&1 </dev/null
 }
 
 await() { ctl "$1" -q wait --timeout 300 "$DIR/$1/pid" || die "RabbitMQ's node $1 has not started: $DIR/$1/output"; }

@@ -215,7 +215,12 @@ WORKLOADS = [
     ("R", "readersnet", "100 readers on all nodes follow a stream, 1 kB", [CROSSED]),
     ("R", "devicesnet", "100 clean MQTT sessions on all nodes, 1 kB", [CROSSED]),
     ("R", "sessionsnet", "100 persistent MQTT sessions on all nodes, 1 kB", [CROSSED]),
-    ("R", "fanoutnet", "fanout exchange to 100 queues with consumers on all nodes, 20 kB", [CROSSED]),
+    (
+        "R",
+        "fanoutnet",
+        "fanout exchange to 100 queues with consumers on all nodes, 20 kB",
+        [CROSSED],
+    ),
     (
         "z",
         "z",
@@ -373,6 +378,7 @@ def markdown(facts, servers, rows, topic, light, failures):
         f"{facts['date']}; median (least to most) of {facts['rounds']} rounds of {facts['seconds']} s "
         f"after {facts['warmup']} s of warmup.",
         f"Where nothing else is said, persistent messages, prefetch 500, an acknowledgement for every 100; all connections {connections}.",
+        *(["Each node has a throttled volume of its own."] if facts["volumes"] == "1" else []),
         *(["Warren's clients and its nodes use TLS."] if facts["tls"] == "1" else []),
         *(
             [f"Every sync takes {facts['sync_ms']} ms longer than this disk needs."]

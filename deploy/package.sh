@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes what is shipped: deploy/package.sh WHAT... [--program FILE] [--out DIR] [--name NAME]
-#   release    `all`, but only from a tree without changes, and for a version that deploy/CHANGELOG.md describes
+# Makes what is shipped: deploy/package.sh WHAT... [--program FILE | --optimize] [--out DIR] [--name NAME]
+#   release    `all --optimize`, but only from a tree without changes, and for a version that deploy/CHANGELOG.md describes
 #   all        tar, deb, archive and notices, and their checksums in DIR/SHA256SUMS
 #   tar        DIR/warren-VERSION-linux-ARCH.tar.gz, to unpack in /usr/local; ARCH is amd64 or arm64
 #   deb        DIR/warren_VERSION-1_ARCH.deb
@@ -10,6 +10,7 @@
 #   programs   DIR/programs: the files that the Dockerfile adds to its base
 # --program  a `warren` that is built already, from this tree. Without it, the script builds one with the profile
 #            `release`, and for the image also rabbitmqadmin. With it, the image gets a rabbitmqadmin that lies beside FILE.
+# --optimize builds the program with deploy/optimize.sh, as it is shipped. That takes more than twice as long.
 # --out      the default is `packages/VERSION` in the target directory.  --name: the default is `warren`.
 set -euo pipefail
 
@@ -26,11 +27,12 @@ ARCH=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 PATH=$PATH:$HOME/.cargo/bin
 umask 022
 
-wanted=() program='' out='' name=warren is_release='' commit='' made=()
+wanted=() program='' out='' name=warren is_release='' is_optimized='' commit='' made=()
 while [ $# -gt 0 ]; do
   case $1 in
     release | all) wanted+=(tar deb archive notices sums); [ "$1" = all ] || is_release=1 ;;
     tar | deb | image | archive | notices | programs) wanted+=("$1") ;;
+    --optimize) is_optimized=1 ;;
     --program) program=$(realpath -e "${2:?}") || exit; shift ;;
     --out) out=$(realpath -m "${2:?}"); shift ;;
     --name) name=${2:?}; shift ;;
@@ -61,12 +63,16 @@ fi
 if [ -z "$program" ]; then
   prepare_build
   BUILD_PROFILE=release
-  build 'the shipped program' cargo build --release --locked --package warren-broker
-  program=$CARGO_TARGET_DIR/release/warren
+  if [ -n "$is_optimized$is_release" ]; then
+    program=$("$TOP/deploy/optimize.sh")/warren || exit
+  else
+    build 'the program' cargo build --release --locked --package warren-broker
+    program=$CARGO_TARGET_DIR/release/warren
+  fi
   if wants_image || wants programs; then
     # RabbitMQ's image has this client of the HTTP API, and scripts run it inside the container.
     build rabbitmqadmin cargo install --locked --root "$CARGO_TARGET_DIR/tools" "$RABBITMQADMIN"
-    cp "$CARGO_TARGET_DIR/tools/bin/rabbitmqadmin" "$CARGO_TARGET_DIR/release/"
+    cp "$CARGO_TARGET_DIR/tools/bin/rabbitmqadmin" "${program%/*}/"
   fi
 fi
 TARGET=${CARGO_TARGET_DIR:-$HOME/.cache/warren-target}

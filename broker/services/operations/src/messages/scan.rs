@@ -39,6 +39,9 @@ pub(super) const SHOWN_BYTES_MAX: usize = 4 << 20;
 /// A scan pauses for this many times as long as it works. So it takes at most a third of a core,
 /// and slows down when the queue or the disk is busy.
 const PAUSE_PER_WORK: u32 = 2;
+/// The factor in place of [`PAUSE_PER_WORK`] while the queue serves clients. The queue reads a part
+/// in its own turns, so its clients lose an eighth of their time.
+const PAUSE_PER_WORK_BESIDE_CLIENTS: u32 = 7;
 
 pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     let broker = broker.clone();
@@ -218,8 +221,15 @@ impl Browse {
         };
 
         loop {
+            let is_queue_in_use = part.queue.applied_index > at_start.applied_index;
+            let pause_per_work = if is_queue_in_use {
+                PAUSE_PER_WORK_BESIDE_CLIENTS
+            } else {
+                PAUSE_PER_WORK
+            };
+
             scanner = worker.run(move || scanner.scan_part(&part)).await?;
-            let resume_at = pace.finish_work(Instant::now());
+            let resume_at = pace.finish_work(Instant::now(), pause_per_work);
             if resume_at > Instant::now() {
                 sleep_until(resume_at).await;
             }
@@ -282,8 +292,9 @@ impl Scan {
 struct Pace {
     began_at: Instant,
     work_began_at: Instant,
-    /// How long the parts have taken so far, including the waits for the queue and the disk.
-    worked: Duration,
+    /// How long the parts so far should take with their pauses. The waits for the queue and the disk
+    /// count as work.
+    planned: Duration,
 }
 
 impl Pace {
@@ -292,15 +303,14 @@ impl Pace {
         Self {
             began_at: now,
             work_began_at: now,
-            worked: Duration::ZERO,
+            planned: Duration::ZERO,
         }
     }
 
     /// Ends the work on a part. Returns when the pause after it ends, which may be in the past.
-    fn finish_work(&mut self, now: Instant) -> Instant {
-        self.worked += now - self.work_began_at;
-        let with_pauses = self.worked * (1 + PAUSE_PER_WORK);
-        self.began_at + with_pauses.min(STEP_DURATION_MAX)
+    fn finish_work(&mut self, now: Instant, pause_per_work: u32) -> Instant {
+        self.planned += (now - self.work_began_at) * (1 + pause_per_work);
+        self.began_at + self.planned.min(STEP_DURATION_MAX)
     }
 
     /// Begins the work on another part. Returns whether the step has time left for it.
@@ -342,14 +352,14 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut pace = Pace::begin(start);
-        assert_eq!(pace.finish_work(at(10)), at(30));
+        assert_eq!(pace.finish_work(at(10), 2), at(30));
 
         // This pause has lasted 50 ms too long, so the next part needs none.
         assert!(pace.begin_work(at(80)));
-        assert_eq!(pace.finish_work(at(90)), at(60));
+        assert_eq!(pace.finish_work(at(90), 2), at(60));
 
         assert!(pace.begin_work(at(90)));
-        assert_eq!(pace.finish_work(at(900)), at(1_000));
+        assert_eq!(pace.finish_work(at(900), 2), at(1_000));
         assert!(!pace.begin_work(at(1_000)));
     }
 

@@ -216,6 +216,13 @@ impl Certificates {
             }
         }
 
+        if config.bridge.tls.cert_file.is_some() {
+            let loaded = Credentials::load_for_client(config.bridge.tls.clone());
+            if let Err(fault) = loaded.and_then(|credentials| credentials.check_validity_period()) {
+                faults.push(fault);
+            }
+        }
+
         let address = config.cluster.advertised_address(&config.node.name);
         // Without an advertised address, only `warrenctl` connects, through the loopback interface.
         let host = match address.host() {

@@ -30,7 +30,10 @@ use warren_model::name::node_id_from_name;
 use warren_operations::cluster::joining::{AdmitNode, JoinedRow, NoAddress};
 use warren_operations::cluster::leaving::ForgetClusterNode;
 
+use self::discovery::{NextStep, SeedState};
 use crate::cluster_port;
+
+mod discovery;
 
 /// The pause before a node that no seed has admitted sends its join requests again.
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -169,7 +172,8 @@ fn ensure_data_dir_unused(data_dir: &Path) -> anyhow::Result<()> {
 /// which may be stored from an earlier start, or `None` if the node bootstraps its cluster or has
 /// done so.
 ///
-/// With the option `cluster.join`, waits until a seed admits the node.
+/// With the option `cluster.join`, waits until a seed admits the node. A node that looks for a
+/// cluster also stops waiting when all its seeds have said that they are new.
 pub async fn join_if_new(
     config: &Config,
     tls: Option<&Credentials>,
@@ -194,23 +198,17 @@ pub async fn join_if_new(
 
     let mut has_logged_advice = false;
     loop {
-        if let Some(answer) = request_join_from_seeds(config, tls, &request, &mut seeds).await? {
-            let joined = store_join_answer(data_dir, data_dir_id, answer)?;
-            return Ok(Some(joined));
-        }
-
-        if !config.cluster.join {
-            // No seed has admitted this node. All seeds may be new or reset too, so bootstrap a
-            // cluster with them. Mark the data directory as unused, so that the node starts over
-            // and joins an existing cluster if one turns up after all.
-            reset::mark_unjoined(data_dir)?;
-            if config.cluster.seeds.len() > 1 {
-                tracing::info!(
-                    "a new cluster forms once all listed nodes run: start them without waiting for \
-                     this one"
-                );
+        match ask_seeds(config, tls, &request, &mut seeds).await? {
+            Discovered::Admitted(answer) => {
+                return store_join_answer(data_dir, data_dir_id, answer).map(Some);
             }
-            return Ok(None);
+            Discovered::OnlyNewNodes => {
+                // Mark the data directory as unused, so that the node starts over and joins an
+                // existing cluster if one turns up after all.
+                reset::mark_unjoined(data_dir)?;
+                return Ok(None);
+            }
+            Discovered::Nothing => {}
         }
 
         if !has_logged_advice {
@@ -218,6 +216,47 @@ pub async fn join_if_new(
             log_waiting_for_seed(config);
         }
         tokio::time::sleep(JOIN_RETRY_DELAY).await;
+    }
+}
+
+/// The result of asking all seeds once.
+enum Discovered {
+    Admitted(JoinedRow),
+    /// No seed has a cluster, so this node bootstraps one with them.
+    OnlyNewNodes,
+    Nothing,
+}
+
+/// Asks the seeds for their cluster. Without `cluster.join`, [`discovery`] decides what follows if
+/// none of them admits this node.
+async fn ask_seeds(
+    config: &Config,
+    tls: Option<&Credentials>,
+    request: &AdmitNode,
+    seeds: &mut [Seed<'_>],
+) -> Result<Discovered, Error> {
+    let first_request = AdmitNode {
+        declines_unused: !config.cluster.join,
+        ..request.clone()
+    };
+    if let Some(answer) = request_join_from_seeds(config, tls, &first_request, seeds).await? {
+        return Ok(Discovered::Admitted(answer));
+    }
+    if config.cluster.join {
+        return Ok(Discovered::Nothing);
+    }
+
+    // The nodes that peer discovery only suggests come last, and nobody waits for them.
+    let listed = &mut seeds[..config.cluster.seeds.len().saturating_sub(1)];
+    let states: Vec<SeedState> = listed.iter().map(|seed| seed.state).collect();
+    match discovery::next_step(&states) {
+        NextStep::Bootstrap => Ok(Discovered::OnlyNewNodes),
+        NextStep::AskAgain => Ok(Discovered::Nothing),
+        NextStep::JoinUnused(position) => {
+            let unused = &mut listed[position..=position];
+            let answer = request_join_from_seeds(config, tls, request, unused).await?;
+            Ok(answer.map_or(Discovered::Nothing, Discovered::Admitted))
+        }
     }
 }
 
@@ -231,6 +270,8 @@ struct Seed<'a> {
     member: &'a Member,
     /// Why the last request to the seed has failed. The same reason is not logged twice in a row.
     last_failure: String,
+    /// What that failure says about the seed.
+    state: SeedState,
 }
 
 /// Lists the other nodes that the configuration names.
@@ -242,6 +283,7 @@ fn other_seeds(config: &Config) -> Vec<Seed<'_>> {
         .map(|member| Seed {
             member,
             last_failure: String::new(),
+            state: SeedState::Unknown,
         })
         .collect()
 }
@@ -272,19 +314,27 @@ async fn request_join_from_seeds(
         if !failure.is_retryable() && !ignores_refusals {
             return Err(Error::Refused(failure.text));
         }
+        seed.state = SeedState::of(&failure);
         if failure.text != seed.last_failure {
-            tracing::warn!(reason = failure.text, "cannot join the cluster yet");
+            tracing::warn!(
+                seed = seed.member.name,
+                reason = failure.text,
+                "cannot join the cluster yet"
+            );
             seed.last_failure = failure.text;
         }
     }
     Ok(None)
 }
 
-/// Logs that the node waits for a seed to admit it, and how an operator can form a new cluster
-/// instead.
+/// Logs what the node waits for, and what an operator can do about it.
 fn log_waiting_for_seed(config: &Config) {
     let name = &config.node.name;
-    if uses_peer_discovery(config) {
+    if !config.cluster.join {
+        tracing::info!(
+            "a new cluster forms once all listed nodes run: start them without waiting for this one"
+        );
+    } else if uses_peer_discovery(config) {
         tracing::warn!(
             "{name} is not in its own list of nodes, or has cluster.join, so it waits until a \
              listed node admits it. To form a new cluster with them, add {name} to \

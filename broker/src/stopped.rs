@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use warren_api::call::Call;
 use warren_api::{
-    AuditTrail, Cause, Details, Effect, Failure, MemberRow, Operation as _, json, naming,
+    AuditTrail, Cause, Details, Effect, Failure, Hint, MemberRow, Operation as _, json, naming,
 };
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::AdminAnswer;
@@ -86,6 +86,7 @@ impl StoppedNode {
         let rows = Call::decode(call).and_then(|call| match call.name.as_str() {
             Ping::NAME => Ok(Vec::new()),
             FindNode::NAME => self.find_node(call),
+            AdmitNode::NAME => Err(Failure::new(Cause::Temporary, waiting_text)),
             _ => Err(Failure::new(Cause::Unavailable, waiting_text)),
         });
         send_rows(rows, answer).await;
@@ -103,7 +104,8 @@ impl StoppedNode {
             ShowEnvironment::NAME => Ok(vec![json::write(&NodeEnvironment::of(&self.config))]),
             IdentifyProcess::NAME => Ok(vec![json::write(&process)]),
             AwaitStartup::NAME | AdmitNode::NAME => {
-                Err(Failure::new(Cause::Temporary, "the node is stopped"))
+                let failure = Failure::new(Cause::Temporary, "the node is stopped");
+                Err(failure.with_hint(Hint::MayHaveCluster))
             }
             Stop::NAME => {
                 *after_call = AfterCall::Exit;

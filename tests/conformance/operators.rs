@@ -274,17 +274,17 @@ fn the_firehose_copies_what_is_published_and_delivered() {
         no_ack: true,
         ..consume("amq.rabbitmq.reply-to", "replies")
     };
-    client.call(channel, &replies);
+    let asking = client.channel();
+    client.call(asking, &replies);
     let request = Properties {
         reply_to: Some("amq.rabbitmq.reply-to".into()),
         ..Properties::default()
     };
-    client.publish(channel, "", "q", &request, b"request");
+    client.publish(asking, "", "q", &request, b"request");
     let reply_to = client.delivery(channel).content.properties().reply_to;
     let reply_to = reply_to.expect("the request asks for a reply");
-    client.publish(channel, "", &reply_to, &Properties::default(), b"reply");
-    client.delivery(channel);
-    client.confirmed(channel);
+    client.publish(asking, "", &reply_to, &Properties::default(), b"reply");
+    client.delivery(asking);
     let reply_key = format!("deliver.{reply_to}");
     for expected in ["publish.", "deliver.q", "publish.", &reply_key] {
         assert_eq!(copy(&mut watcher, watching).0, expected);

@@ -16,7 +16,19 @@ from pathlib import Path
 
 import pytest
 import yaml
-from engine import GUIDE, PATIENCE, PROGRAM, WORK, blocks, docker, inside, run, publish_and_consume, start_three_nodes, until
+from engine import (
+    GUIDE,
+    PATIENCE,
+    PROGRAM,
+    WORK,
+    blocks,
+    docker,
+    inside,
+    run,
+    publish_and_consume,
+    start_three_nodes,
+    until,
+)
 
 
 def run_script(script, container):

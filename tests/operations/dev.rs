@@ -65,8 +65,8 @@ impl Dev {
 
     fn ctl(&self, command: &str) {
         let status = own(warren())
-            .args(["ctl", "--config", "/dev/null", command])
-            .env("WARREN_NODE", &self.printed["WARREN_NODE"])
+            .args(["ctl", command])
+            .envs(&self.printed)
             .status();
         assert!(status.is_ok_and(|status| status.success()), "{command}");
     }

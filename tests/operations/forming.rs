@@ -47,6 +47,16 @@ fn configure_definitions(cluster: &Cluster, node: usize) {
     cluster.configure(node, "definitions", &format!("path = {file:?}"));
 }
 
+#[track_caller]
+fn await_waiting(cluster: &Cluster, node: usize) {
+    await_some("the node waits", PATIENCE, || {
+        let log = cluster.log(node);
+        let waits = log.contains("a new cluster forms once all listed nodes run");
+        waits.then_some(()).ok_or(log)
+    });
+    assert!(cluster.is_ready(node).is_err());
+}
+
 fn member_count(cluster: &Cluster, node: usize) -> usize {
     let status = cluster.rows(node, &["cluster_status"]).expect("it runs");
     status[0]["disk_nodes"].as_array().map_or(0, Vec::len)
@@ -82,12 +92,7 @@ fn unused_nodes_that_get_a_list_form_a_cluster_and_are_not_ready_before() {
 
     cluster.kill_all(&[1, 2]);
     restart_with_list(&mut cluster, 0);
-    await_some("the node waits", PATIENCE, || {
-        let log = cluster.log(0);
-        let waits = log.contains("a new cluster forms once all listed nodes run");
-        waits.then_some(()).ok_or(log)
-    });
-    assert!(cluster.is_ready(0).is_err());
+    await_waiting(&cluster, 0);
 
     for node in 1..NODES {
         edit(&cluster, node, "\n#seeds", "\nseeds");
@@ -101,25 +106,44 @@ fn unused_nodes_that_get_a_list_form_a_cluster_and_are_not_ready_before() {
 
 #[test]
 fn unused_nodes_that_restart_one_by_one_join_the_node_that_has_messages() {
+    const USED: usize = 2;
     let mut cluster = Cluster::prepare(&[]);
-    configure_definitions(&cluster, 0);
+    configure_definitions(&cluster, USED);
     for node in 0..NODES {
         start_alone(&mut cluster, node);
     }
-    publish_one(&cluster, 0);
+    publish_one(&cluster, USED);
 
+    // While the used node is away, the first node must not join the second, which is still alone.
+    assert!(cluster.stop(USED).success());
+    for node in 0..USED {
+        restart_with_list(&mut cluster, node);
+        await_waiting(&cluster, node);
+    }
+
+    edit(&cluster, USED, "\n#seeds", "\nseeds");
+    cluster.spawn(USED);
+    cluster.await_healthy();
+    await_messages(&cluster, 0, 1);
+    cluster.finish();
+}
+
+#[test]
+fn a_node_that_waits_runs_alone_again_without_its_list_and_is_then_joined() {
+    let mut cluster = Cluster::prepare(&[]);
+    for node in 0..NODES {
+        start_alone(&mut cluster, node);
+    }
     restart_with_list(&mut cluster, 0);
-    cluster.await_ready(0);
-    assert!(cluster.log(0).contains(ADVICE), "{}", cluster.tail(0));
-    assert_eq!(member_count(&cluster, 0), 1);
+    await_waiting(&cluster, 0);
+    assert!(cluster.stop(0).success());
+    start_alone(&mut cluster, 0);
 
+    // The first node never gets the list.
     for node in 1..NODES {
         restart_with_list(&mut cluster, node);
-        cluster.await_ready(node);
-        assert_eq!(member_count(&cluster, node), node + 1);
     }
     cluster.await_healthy();
-    await_messages(&cluster, 2, 1);
     cluster.finish();
 }
 

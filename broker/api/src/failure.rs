@@ -16,12 +16,22 @@ pub enum Hint {
     OtherVhost = 1,
     /// The caller lacks a permission, although the cause says otherwise, as RabbitMQ's does.
     Permission = 2,
+    /// The node cannot admit another one now, but has or may have a cluster.
+    MayHaveCluster = 3,
+    /// The node is a cluster of one without data of its own.
+    UnusedLoneNode = 4,
 }
 
 impl Hint {
     /// The hint of a failure that a node has sent.
     pub fn from_code(code: u32) -> Self {
-        let mut hints = [Self::OtherVhost, Self::Permission].into_iter();
+        let mut hints = [
+            Self::OtherVhost,
+            Self::Permission,
+            Self::MayHaveCluster,
+            Self::UnusedLoneNode,
+        ]
+        .into_iter();
         hints
             .find(|hint| *hint as u32 == code)
             .unwrap_or(Self::Nothing)

@@ -4,7 +4,6 @@ use clap::{Arg, Command};
 
 use crate::error::Error;
 use crate::schema::Schema;
-use crate::sources;
 
 /// The topic that stands for all sections.
 const ALL_SECTIONS: &str = "all";
@@ -46,7 +45,8 @@ pub(super) fn text(schema: &'static Schema, topic: &str) -> Result<String, Error
         )));
     }
 
-    let args: Vec<Arg> = sources::option_args(schema)
+    let args: Vec<Arg> = schema
+        .args()
         .filter(|arg| topic == ALL_SECTIONS || arg.get_help_heading() == Some(topic))
         .collect();
     let mut command = Command::new("warren")

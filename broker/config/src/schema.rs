@@ -1,5 +1,7 @@
 //! The options of one build of the program, which depend on the protocols that it has.
 
+use clap::{Arg, ArgAction};
+
 use crate::error::Error;
 use crate::options::{self, Opt};
 use crate::sections::Config;
@@ -50,6 +52,20 @@ impl Schema {
         let mut names: Vec<_> = self.options.iter().map(|option| option.section).collect();
         names.dedup();
         names
+    }
+
+    /// The flags of all options for the parser of the command line, each with its section as its
+    /// heading.
+    pub(crate) fn args(&'static self) -> impl Iterator<Item = Arg> {
+        self.options.iter().zip(&self.flags).map(|(option, flag)| {
+            Arg::new(flag.as_str())
+                .long(flag.as_str())
+                .value_name(option.shape.as_str())
+                .help(option.help)
+                .help_heading(option.section)
+                .action(ArgAction::Set)
+                .allow_negative_numbers(true)
+        })
     }
 
     pub(crate) fn flags(&self) -> &[String] {

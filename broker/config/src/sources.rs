@@ -311,19 +311,5 @@ pub fn command(schema: &'static Schema) -> Command {
             .conflicts_with("print-config")
             .help("Says what becomes of each of RabbitMQ's keys, and ends with 78 if the node would refuse to start or a certificate cannot work"),
     );
-    command.args(option_args(schema))
-}
-
-/// The flags of all options, each with its section as its heading.
-pub(super) fn option_args(schema: &'static Schema) -> impl Iterator<Item = Arg> {
-    let options = schema.options().iter().zip(schema.flags());
-    options.map(|(option, flag)| {
-        Arg::new(flag.as_str())
-            .long(flag.as_str())
-            .value_name(option.shape.as_str())
-            .help(option.help)
-            .help_heading(option.section)
-            .action(ArgAction::Set)
-            .allow_negative_numbers(true)
-    })
+    command.args(schema.args())
 }

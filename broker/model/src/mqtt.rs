@@ -9,6 +9,10 @@ pub mod properties;
 pub(crate) mod stored;
 pub mod topic;
 
+/// How the names begin that RabbitMQ gives to the queues of MQTT sessions. Policies select sessions by
+/// these names.
+pub const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
+
 /// The quality of service: how often a message may arrive (MQTT 5, section 4.3).
 #[derive(
     Clone,

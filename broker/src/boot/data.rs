@@ -62,6 +62,8 @@ pub(super) struct OpenDataDir {
     pub(super) join_record: Option<JoinRecord>,
     /// The voters and learners of the metadata's group, as far as the store knows them.
     pub(super) stored_members: Vec<NodeId>,
+    /// Whether the store belongs to a cluster.
+    pub(super) has_cluster_id: bool,
     /// Whether the node's cluster had other nodes before this start. Without data, the node must
     /// then catch up from them, and must not bootstrap another cluster.
     pub(super) was_cluster_member: bool,
@@ -158,7 +160,14 @@ impl OpenDataDir {
             joining::write_join_record(data_dir, &record)?;
         }
 
-        let stored_members = stored_members(store.as_ref());
+        // An error is left to the metadata's replica, which reads its state again.
+        let metadata_state = store
+            .replica_state(GROUP_ID)
+            .ok()
+            .flatten()
+            .unwrap_or_default();
+        let stored_numbers = metadata_state.voters.iter().chain(&metadata_state.learners);
+        let stored_members = stored_numbers.copied().map(NodeId).collect();
         let forced_recovery = recovery::read_forced_recovery(data_dir, incarnation)?;
         Ok(Self {
             store,
@@ -167,20 +176,11 @@ impl OpenDataDir {
             data_dir_id,
             join_record,
             stored_members,
+            has_cluster_id: !metadata_state.cluster_id.is_empty(),
             was_cluster_member,
             forced_recovery,
         })
     }
-}
-
-/// The voters and learners in the stored state of the metadata's replica; none if there is no such
-/// state. An error is left to the replica, which reads the state again.
-fn stored_members(store: &dyn LogStore) -> Vec<NodeId> {
-    let Ok(Some(state)) = store.replica_state(GROUP_ID) else {
-        return Vec::new();
-    };
-    let numbers = state.voters.iter().chain(&state.learners);
-    numbers.copied().map(NodeId).collect()
 }
 
 /// The number of threads that run queues or connections: the workers, and as many again for each

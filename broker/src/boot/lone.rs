@@ -9,37 +9,20 @@
 //! ```
 //!
 //! A node is *unused* if it holds no message, and has only the definitions that its configuration
-//! gave it. The configuration may have changed since, so the node remembers a fingerprint of those
-//! definitions in [`INITIAL_DEFINITIONS_FILE`]. Whatever cannot be read counts as used.
-
-use std::path::Path;
+//! gave it. Whatever cannot be read counts as used.
 
 use warren_cluster::offline::OfflineStore;
 use warren_config::Config;
 use warren_directory::reset;
 use warren_host::data_dir::{self, CLUSTER_SIZE_FILE, INITIAL_DEFINITIONS_FILE, REPLACED_LOGS_DIR};
-use warren_machines::metadata::{Catalog, GROUP_ID, MetadataMachine, Queue, QueuePurpose};
+use warren_machines::metadata::{GROUP_ID, MetadataMachine, Queue, QueuePurpose};
 use warren_model::name::node_id_from_name;
-use warren_operations::{Broker, definitions};
+use warren_operations::Broker;
+use warren_operations::definitions::initial;
 use warren_replicas::queue::declared_config;
 
 use super::data::open_offline_store;
 use crate::protocols;
-
-/// Records that the definitions in `catalog` all come from the node's configuration.
-pub(super) fn remember_definitions(dir: &Path, catalog: &Catalog) -> anyhow::Result<()> {
-    let fingerprint = definitions::fingerprint(catalog);
-    data_dir::store_json(&dir.join(INITIAL_DEFINITIONS_FILE), &fingerprint)
-}
-
-/// Whether the definitions in `catalog` are those of the last [`remember_definitions`].
-pub(super) fn has_only_configured_definitions(dir: &Path, catalog: &Catalog) -> bool {
-    let file = dir.join(INITIAL_DEFINITIONS_FILE);
-    match data_dir::load_json::<String>(&file, "a fingerprint") {
-        Ok(Some(remembered)) => remembered == definitions::fingerprint(catalog),
-        Ok(None) | Err(_) => false,
-    }
-}
 
 /// Deletes the node's data if it has run alone, is unused, and its configuration lists other nodes.
 ///
@@ -88,7 +71,7 @@ fn is_alone_and_unused(config: &Config) -> anyhow::Result<bool> {
     let catalog = metadata.catalog();
     let has_always_been_alone =
         catalog.nodes().count() == 1 && catalog.removed_nodes().next().is_none();
-    if !has_always_been_alone || !has_only_configured_definitions(dir, catalog) {
+    if !has_always_been_alone || !initial::are_unchanged(dir, catalog) {
         return Ok(false);
     }
 

@@ -32,7 +32,7 @@ use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{AddUser, Bootstrap, NodeIncarnation, View};
 use warren_migration::Migrations;
 use warren_model::name::node_id_from_name;
-use warren_operations::definitions::DefaultAccount;
+use warren_operations::definitions::{DefaultAccount, initial};
 use warren_operations::{Broker, Parts};
 use warren_proto::node::{ClockQuery, node_message::Kind};
 use warren_replicas::disk_watch::DiskWatch;
@@ -44,10 +44,10 @@ use warren_replicas::replicas::actor::{Environment, ReplicasActor};
 use warren_replicas::replicas::metadata::{CutOffReason, NodeAnnouncement, PeerEvent};
 use warren_session::session::counts::ConnectionCounts;
 
+use super::Certificates;
 use super::corrections::ClockFile;
 use super::data::OpenDataDir;
 use super::rebuild::StoreMaintenance;
-use super::{Certificates, lone};
 use crate::joining;
 use crate::process::test_only_env_var;
 use warren_operations::events::{audit_trail, has_operator_changed_anything, publisher};
@@ -128,9 +128,13 @@ impl InitialPeers {
     /// Collects the peers from the configured seeds and from the answer to the join request.
     fn new(config: &Config, data: &OpenDataDir) -> Self {
         let own_name = &config.node.name;
+        // A cluster of one has no peers, whatever its list says. Nodes that join it become peers.
+        let is_lone_founder = data.join_record.is_none()
+            && data.has_cluster_id
+            && data.stored_members == [node_id_from_name(own_name)];
         let mut peers = Vec::new();
         for seed in &config.cluster.seeds {
-            if seed.name != *own_name {
+            if seed.name != *own_name && !is_lone_founder {
                 peers.push(Peer {
                     node: node_id_from_name(&seed.name),
                     name: seed.name.clone(),
@@ -249,6 +253,7 @@ impl Node {
         // Bind the cluster port. It is opened at the end, when all receivers of its messages run.
         let initial_peers = InitialPeers::new(config, &data);
         let configured_members = configured_members(config, &data);
+        let had_cluster = data.has_cluster_id || data.join_record.is_some();
         let bootstraps_alone =
             initial_peers.bootstrap_nodes == [node] && data.data_dir_id == data.incarnation;
         let identity = transport_identity(config, &data);
@@ -370,6 +375,7 @@ impl Node {
         let connection_counts = Arc::new(ConnectionCounts::default());
         let parts = Parts {
             configured_members: configured_members.clone(),
+            had_cluster,
             machine_kinds: crate::protocols::machine_kinds(),
             directory: directory.clone(),
             metadata: metadata.clone(),
@@ -486,14 +492,14 @@ impl Node {
 
         let data_dir = &config.node.data_dir;
         if self.bootstraps_alone {
-            lone::remember_definitions(data_dir, &self.broker.catalog())?;
+            initial::remember(data_dir, &self.broker.catalog())?;
         }
 
         if let Some(path) = &config.definitions.path {
             self.await_target_cluster_size(config.cluster.target_size)
                 .await;
             let was_unused = self.broker.nodes().len() == 1
-                && lone::has_only_configured_definitions(data_dir, &self.broker.catalog());
+                && initial::are_unchanged(data_dir, &self.broker.catalog());
             let default_account = DefaultAccount {
                 user: config.users.default_user.clone(),
                 vhost: config.users.default_vhost.clone(),
@@ -506,7 +512,7 @@ impl Node {
             )
             .await?;
             if was_unused && !has_operator_changed_anything(&self.broker) {
-                lone::remember_definitions(data_dir, &self.broker.catalog())?;
+                initial::remember(data_dir, &self.broker.catalog())?;
             }
         } else {
             self.report_rejected_default_password(config);

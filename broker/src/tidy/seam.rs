@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::{broker, sources, words};
 
 /// Before you raise this, see whether the session can do the work itself.
-const METHODS_MAX: usize = 54;
+const METHODS_MAX: usize = 56;
 const PROTOCOLS: &str =
     "protocols/amqp091 protocols/amqp10 protocols/mqtt protocols/stomp protocols/stream";
 

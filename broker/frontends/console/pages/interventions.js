@@ -28,7 +28,10 @@ function describe({ done, pending, gone, left, is_complete: isComplete, reason }
     sentences.push(
       `${count(pending)} pending: held messages are ${participle} when they come back.`,
     );
-  if (gone > 0) sentences.push(`${count(gone)} were passed over: they have left the queue, or their state does not allow this.`);
+  if (gone > 0)
+    sentences.push(
+      `${count(gone)} were passed over: they have left the queue, or their state does not allow this.`,
+    );
   if (left > 0) sentences.push(`${count(left)} stayed.`);
   if (!isComplete) sentences.push(`${reason}.`);
   return sentences.join(" ");

@@ -28,9 +28,9 @@ const PARAMETER_COUNT_MAX: usize = 1_000;
 const POLICY_COUNT_MAX: usize = 12_000;
 /// The limit on the number of policies in a vhost before [`version::MANY_POLICIES`].
 const FORMER_POLICY_COUNT_MAX: usize = 1_000;
-/// The limit for the patterns and definitions of a vhost's policies together, in bytes. A protocol's
-/// store gets them all in one command.
-const POLICY_TEXT_BYTES_MAX: usize = FORMER_POLICY_COUNT_MAX * 2 * TEXT_BYTES_MAX;
+/// The limit on the number of a vhost's policies that may match in a protocol's store. The store gets
+/// them all in one command, whenever one of them changes.
+const STORE_POLICY_COUNT_MAX: usize = FORMER_POLICY_COUNT_MAX;
 /// Ruling out this many policies for a name by their prefixes counts as one matcher step.
 const RULED_OUT_POLICIES_PER_STEP: usize = 2;
 /// The budget, in regular expression matcher steps, for matching all policies of a vhost against
@@ -148,11 +148,11 @@ impl VhostContents {
             FORMER_POLICY_COUNT_MAX
         };
         check_count_limit("policies in a vhost", policies.len(), count_max)?;
-        if policies.len() > FORMER_POLICY_COUNT_MAX {
-            let text_len = policies.iter().map(|policy| policy.text_len).sum();
-            let what = "bytes of policies in a vhost";
-            check_count_limit(what, text_len, POLICY_TEXT_BYTES_MAX)?;
-        }
+        let for_stores = policies
+            .iter()
+            .filter(|policy| policy.may_match_in_stores());
+        let what = "policies in a vhost whose patterns lack a '^' or can match MQTT sessions";
+        check_count_limit(what, for_stores.count(), STORE_POLICY_COUNT_MAX)?;
 
         let queue_names = self.queues.keys().map(|name| &**name);
         let exchange_names = self.exchanges.keys().map(|name| &**name);

@@ -192,10 +192,10 @@ impl CatalogEditor<'_> {
     /// Gives each protocol store of the vhost the current policies, as JSON. The store matches them
     /// itself, against the names of the queues that it emulates, such as those of MQTT sessions.
     fn apply_policies_to_stores(&mut self, vhost: &str) {
-        if self.catalog.protocol_stores(vhost).next().is_none() {
-            return;
-        }
-        let policies = ClassicQueuePolicies::encode(self.catalog.vhosts[vhost].policies.values());
+        let policies = ClassicQueuePolicies::encode(
+            self.catalog.vhosts[vhost].policies.values(),
+            self.catalog.format_version(),
+        );
         let outdated: Vec<_> = self
             .catalog
             .protocol_stores(vhost)
@@ -432,6 +432,7 @@ impl CatalogEditor<'_> {
         placement: Placement,
         settings_epoch: u64,
     ) {
+        let version = self.catalog.format_version();
         let Some(contents) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };
@@ -439,7 +440,7 @@ impl CatalogEditor<'_> {
             .protocol_stores
             .insert(name.clone(), GroupId(self.command_id));
 
-        let policies = ClassicQueuePolicies::encode(contents.policies.values());
+        let policies = ClassicQueuePolicies::encode(contents.policies.values(), version);
         let store =
             Queue::for_protocol_store(GroupId(self.command_id), vhost, &name, placement, policies);
         self.add_hidden_queue(Queue {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use warren_model::mqtt::SESSION_QUEUE_PREFIX;
 use warren_model::name::{ExchangeName, VhostName};
 use warren_model::pattern::{Pattern, RequiredPrefix};
 use warren_model::types::Table;
@@ -157,8 +158,6 @@ pub struct Policy {
     compiled_pattern: Option<Pattern>,
     /// How the names begin that the pattern can match.
     pub(super) required_prefix: RequiredPrefix,
-    /// The length of the pattern and of the definition as JSON, in bytes.
-    pub(super) text_len: usize,
 }
 
 impl Policy {
@@ -167,13 +166,10 @@ impl Policy {
     pub(super) fn new(submitted: SetPolicy) -> Self {
         let compiled_pattern = Pattern::new(&submitted.pattern).ok();
         let required_prefix = RequiredPrefix::of_expression(&submitted.pattern);
-        let definition = serde_json::to_string(&submitted.definition).expect("it is JSON");
-        let text_len = submitted.pattern.len() + definition.len();
         Self {
             submitted,
             compiled_pattern,
             required_prefix,
-            text_len,
         }
     }
 
@@ -212,6 +208,14 @@ impl Policy {
             && self.matches(name)
     }
 
+    /// Whether the policy may apply to a queue that a protocol's store emulates.
+    pub(super) fn may_match_in_stores(&self) -> bool {
+        self.submitted.apply_to.includes_queue(Kind::Classic)
+            && !self
+                .required_prefix
+                .rules_out_names_beginning_with(SESSION_QUEUE_PREFIX)
+    }
+
     /// Whether the policy can apply to an exchange of this name.
     pub fn matches_exchange(&self, name: &str) -> bool {
         !self.required_prefix.rules_out(name)
@@ -232,12 +236,19 @@ impl fmt::Debug for Policy {
 pub struct ClassicQueuePolicies(Vec<Arc<Policy>>);
 
 impl ClassicQueuePolicies {
-    /// Encodes as JSON those of a vhost's policies that apply to classic queues. The result is
-    /// empty if there are none.
-    pub(super) fn encode<'a>(all: impl Iterator<Item = &'a Arc<Policy>>) -> Box<str> {
+    /// Encodes as JSON those of a vhost's policies that a store needs. The result is empty if there
+    /// are none. `version` is the cluster's format version.
+    pub(super) fn encode<'a>(all: impl Iterator<Item = &'a Arc<Policy>>, version: u16) -> Box<str> {
+        let is_needed = |policy: &&Arc<Policy>| {
+            if version >= version::MANY_POLICIES {
+                policy.may_match_in_stores()
+            } else {
+                policy.submitted.apply_to.includes_queue(Kind::Classic)
+            }
+        };
         let sets: Vec<&SetPolicy> = all
+            .filter(is_needed)
             .map(|policy| &policy.submitted)
-            .filter(|set| set.apply_to.includes_queue(Kind::Classic))
             .collect();
         if sets.is_empty() {
             Box::default()

@@ -52,11 +52,14 @@ impl RequiredPrefix {
     /// Whether `name` lacks the prefix, so that the expression cannot match it.
     #[inline]
     pub fn rules_out(&self, name: &str) -> bool {
-        let Some(start) = name.as_bytes().get(..self.bytes.len()) else {
-            return true;
-        };
+        name.len() < self.bytes.len() || self.rules_out_names_beginning_with(name)
+    }
+
+    /// Whether the expression cannot match any name that begins with `start`.
+    #[inline]
+    pub fn rules_out_names_beginning_with(&self, start: &str) -> bool {
         // From the end, because the names of one application tend to begin alike.
-        let mut pairs = self.bytes.iter().zip(start).rev();
+        let mut pairs = self.bytes.iter().zip(start.as_bytes()).rev();
         pairs.any(|(required, byte)| required.is_some_and(|required| required != *byte))
     }
 }

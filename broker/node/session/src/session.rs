@@ -21,14 +21,14 @@
 //!
 //! | for | methods |
 //! |---|---|
-//! | facts | `limits` `endpoints` `certificate` `vhost` `catalog` `now_ms` `random_name` |
+//! | facts | `limits` `endpoints` `login_address` `certificate` `vhost` `catalog` `now_ms` `random_name` |
 //! | the start and the end | `phase` `greeting` `set_client_properties` `connect` `log_in` `set_heartbeats` `open_vhost` `renew_token` `begin_close` |
 //! | the log | `log_error` `log_channel_error` `log_notice` `set_fallback_connection_name` |
-//! | bytes and pace | `output_mut` `output_len` `websocket` `login_address` `add_work_steps` `may_execute_frames` `requests_in_flight_max` |
+//! | bytes and pace | `output_mut` `output_len` `websocket` `add_work_steps` `may_execute_frames` `requests_in_flight_max` |
 //! | channels | `open_channel` `start_request` `check_permission` `recheck_permission` `have_permissions_lapsed` `close_channel` `remove_channel` |
 //! | publishing | `has_resource_alarm` `block_for_alarm` `announce_message_size` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_direct_replies` `set_link_credit` `detach_consumer` `deliver` `deliver_chunk` `next_delivery_tag` `adjust_queued_delivery_bytes` `is_delivery_queue_full` `settle` |
-//! | a protocol's own machines | `inbox` `call_machine` `publish_via_store` `is_all_applied_except` `route_to_bounded_queues` `count_deliveries` |
+//! | a protocol's own machines | `inbox` `call_machine` `publish_via_store` `is_all_applied_except` `route_to_bounded_queues` `count_deliveries` `trace_own_delivery` |
 //! | a shell, also a simulated one | `new` `id` `on_event` `on_effect_completed` `on_tick` `on_connection_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `pause_reason` `update_read_pause` `end_turn` `has_logged_in` `is_drained` `is_finished` `turn_work_steps` `unsettled_bytes` `start_tls_handshake_timeout` `on_tls_established` `on_websocket_upgraded` `on_foreign_page` `on_pong` `has_pending_input` `should_write_output_first` `is_node_busy` `must_poll_for_hang_up` `password` `on_old_broker_login` `set_vhost_open_refusal` |
 //!
 //! The loop over a client's frames is the session's too: [`read_frames`].
@@ -271,7 +271,7 @@ pub struct Session {
     /// queue that a message went to, and one for each delivery or consumer that a request visited.
     turn_work_steps: u32,
     /// When the broker began to close the connection without a fault of the client, as for a
-    /// shutdown.
+    /// shutdown. It stays `None` for a client that has consumers.
     forced_close_at_ms: Option<u64>,
     /// Whether RabbitMQ's firehose tracer is on for the virtual host, see [`trace`]. Read once per
     /// turn.

@@ -321,7 +321,7 @@ impl Connection {
         match self.client.session.phase() {
             // Once either side has sent connection.close, frames on channels are ignored.
             Phase::Running if self.pending_close.is_some() => {}
-            Phase::Closing => self.client.session.on_frame_ignored_while_closing(),
+            Phase::Closing => {}
             Phase::Running => {
                 if self.client.session.has_resource_alarm() {
                     self.block_if_publishing(&frame);

@@ -3,6 +3,7 @@
 use sha2::{Digest as _, Sha256};
 use warren_machines::auth::Principal;
 use warren_model::mqtt::Qos;
+use warren_model::mqtt::SESSION_QUEUE_PREFIX;
 use warren_model::name::ClientId;
 
 /// The name of the hidden queue with a virtual host's MQTT sessions and retained messages.
@@ -56,7 +57,7 @@ pub fn is_hidden_from_wildcard(filter: &str, key: &str) -> bool {
 /// may have been imported.
 pub fn session_queue_name(client_id: &ClientId, qos: Qos) -> String {
     format!(
-        "mqtt-subscription-{client_id}qos{}",
+        "{SESSION_QUEUE_PREFIX}{client_id}qos{}",
         qos.min(Qos::AtLeastOnce) as u8
     )
 }

@@ -39,6 +39,8 @@ use crate::{Rules, peers};
 pub struct Parts {
     /// The configured nodes that belong to the cluster, even if the metadata do not list them yet.
     pub configured_members: Vec<NodeId>,
+    /// Whether the node's store belonged to a cluster when the node started.
+    pub had_cluster: bool,
     pub directory: Arc<Directory>,
     pub metadata: MetadataClient,
     pub transport: Arc<dyn Transport>,
@@ -64,6 +66,8 @@ pub(crate) struct NodeInfo {
     pub(crate) names: BTreeMap<NodeId, String>,
     /// See [`Parts::configured_members`].
     configured_members: Vec<NodeId>,
+    /// See [`Parts::had_cluster`].
+    pub(crate) had_cluster: bool,
     pub(crate) reconciler: warren_machines::metadata::reconciler::ReconcilerOptions,
     /// The type of queues that are declared without one.
     pub(crate) default_queue_type: warren_machines::metadata::Kind,
@@ -153,6 +157,7 @@ impl Broker {
     pub fn new(config: &Config, parts: Parts) -> Self {
         let Parts {
             configured_members,
+            had_cluster,
             directory,
             metadata,
             transport,
@@ -182,6 +187,7 @@ impl Broker {
             data_dir: config.node.data_dir.display().to_string(),
             names,
             configured_members,
+            had_cluster,
             reconciler: config.cluster.reconciler(),
             default_queue_type: config.amqp.default_queue_type,
             vhosts_max: config.cluster.vhosts_max,

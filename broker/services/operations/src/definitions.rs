@@ -29,12 +29,12 @@ mod document;
 mod entry;
 pub(crate) mod export;
 mod import;
+pub mod initial;
 mod operations;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use boot::import_file;
-pub use export::fingerprint;
 use import::Target;
 pub use import::{DefaultAccount, Plan, Purpose};
 pub use operations::{

@@ -13,6 +13,7 @@
 use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
@@ -34,6 +35,8 @@ use warren_operations::node::process::AwaitStartup;
 const TEMPORARY_DIR_VARIABLE: &str = "WARREN_DEV_TEMPORARY_DIR";
 /// How the name of the temporary directory begins. The child removes no other directory.
 const TEMPORARY_DIR_PREFIX: &str = "warren-dev-";
+/// Stands for the configuration file, so that the machine's default file is not read.
+const NO_FILE: &str = "/dev/null";
 /// How often the starting node is asked whether it serves clients.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -52,7 +55,17 @@ struct Options {
 }
 
 pub(super) fn main(args: Vec<OsString>) -> ExitCode {
-    let options = Options::parse_from(args);
+    let mut options = Options::parse_from(args);
+    // The parser takes everything after the first flag of the node for the node.
+    if let Some(position) = options
+        .node_flags
+        .iter()
+        .position(|flag| flag == "--free-ports")
+    {
+        options.node_flags.remove(position);
+        options.free_ports = true;
+    }
+
     match actix_rt::System::new().block_on(run(options)) {
         Ok(status) => ExitCode::from(status),
         Err(error) => {
@@ -111,13 +124,11 @@ fn node_variables(
     has_free_ports: bool,
     ports: &mut ReservedPorts,
 ) -> anyhow::Result<Vec<(String, String)>> {
+    let data_dir = data_dir.to_str().context("TMPDIR is not UTF-8")?;
     let mut variables = vec![
-        (CONFIG_VARIABLE.to_owned(), "/dev/null".to_owned()),
+        (CONFIG_VARIABLE.to_owned(), NO_FILE.to_owned()),
         ("WARREN_LOG_FILTER".to_owned(), "warn".to_owned()),
-        (
-            "WARREN_NODE_DATA_DIR".to_owned(),
-            data_dir.display().to_string(),
-        ),
+        ("WARREN_NODE_DATA_DIR".to_owned(), data_dir.to_owned()),
     ];
 
     let mut sections = Vec::new();
@@ -151,6 +162,8 @@ fn node_command(options: &Options, variables: Vec<(String, String)>) -> Command 
     command
         .args(&options.node_flags)
         .envs(variables)
+        // The node must outlive a SIGKILL for this process's group, in order to clean up.
+        .process_group(0)
         .stdin(Stdio::piped())
         .stdout(Stdio::null());
     command
@@ -215,7 +228,7 @@ async fn await_startup(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Prints a line such as `MQTT_ADDRESS=127.0.0.1:40133` for each listener, the URL for AMQP, and
-/// the variable with which `warrenctl` finds the node.
+/// the variables with which `warrenctl` finds the node.
 fn print_addresses(config: &Config) -> io::Result<()> {
     let mut text = String::new();
     if let Some(address) = config.amqp.listen.first() {
@@ -231,6 +244,7 @@ fn print_addresses(config: &Config) -> io::Result<()> {
             text += &format!("{name}_ADDRESS={address}\n");
         }
     }
+    text += &format!("{CONFIG_VARIABLE}={NO_FILE}\n");
     text += &format!("WARREN_NODE={}\n\n", config.cluster.listen);
     io::stdout().write_all(text.as_bytes())
 }

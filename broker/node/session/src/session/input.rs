@@ -189,7 +189,13 @@ pub fn read_frames<R: FrameReader>(reader: &mut R, input: &mut BytesMut) -> Rema
         session.io.next_frame.is_size_announced = false;
 
         match reader.execute_frame(frame, input) {
-            FrameOutcome::Done => reader.session_mut().io.traffic.recv_cnt += 1,
+            FrameOutcome::Done => {
+                let session = reader.session_mut();
+                session.io.traffic.recv_cnt += 1;
+                if session.phase == Phase::Closing {
+                    session.on_frame_ignored_while_closing();
+                }
+            }
             FrameOutcome::Postponed => {
                 postpone_frame(reader);
                 break;

@@ -213,7 +213,9 @@ impl Session {
             }
             Phase::Relayed => self.relay_close_reason = Some(refusal.text),
             _ => {
-                if matches!(refusal.reason, Reason::Forced | Reason::Shutdown) {
+                // A consumer does read, but may have many deliveries to read before the close.
+                let is_forced = matches!(refusal.reason, Reason::Forced | Reason::Shutdown);
+                if is_forced && self.consumers.is_empty() {
                     self.forced_close_at_ms.get_or_insert(self.now_ms);
                 }
                 self.pending_events
@@ -222,11 +224,12 @@ impl Session {
         }
     }
 
-    /// Notes that the protocol has ignored a frame, because the connection is in [`Phase::Closing`].
+    /// Called for a frame in [`Phase::Closing`] that was not the client's answer to the close.
     ///
     /// Some publishers never read, and reconnect only when a write fails. So the socket is closed if
     /// frames keep coming after a forced close: all that such a client sends meanwhile is lost.
-    pub fn on_frame_ignored_while_closing(&mut self) {
+    #[cold]
+    pub(super) fn on_frame_ignored_while_closing(&mut self) {
         let is_grace_over = self
             .forced_close_at_ms
             .is_some_and(|began_ms| self.now_ms >= began_ms + FORCED_CLOSE_GRACE_MS);

@@ -137,16 +137,25 @@ impl Session {
         }
     }
 
-    /// Whether the firehose is on for the client's virtual host.
+    /// If the firehose is on, copies a message there that a protocol delivers without a consumer.
+    /// `queue_name` makes the name of the queue from which RabbitMQ would deliver it.
     #[inline]
-    pub fn is_traced(&self) -> bool {
-        self.is_traced
+    pub fn trace_own_delivery(
+        &mut self,
+        channel: ChannelId,
+        queue_name: impl FnOnce() -> String,
+        payload: &Bytes,
+        redelivered: bool,
+    ) {
+        if self.is_traced {
+            self.trace_delivery(channel, &queue_name(), payload, redelivered);
+        }
     }
 
     /// Copies a message that a client receives to the firehose, as a delivery from the queue with
-    /// this name. A protocol calls this for the messages that it delivers without a consumer.
+    /// this name.
     #[cold]
-    pub fn trace_delivery(
+    fn trace_delivery(
         &mut self,
         channel: ChannelId,
         queue_name: &str,

@@ -587,12 +587,9 @@ impl Connection {
             } else {
                 self.deliveries.unreported_counts.sent_with_qos_0 += 1;
             }
-            if self.session.is_traced() {
-                // In RabbitMQ, each client has such a queue.
-                let queue_name = session_queue_name(&self.client.id, qos);
-                self.session
-                    .trace_delivery(self.channel, &queue_name, message.payload(), dup);
-            }
+            let queue_name = || session_queue_name(&self.client.id, qos);
+            self.session
+                .trace_own_delivery(self.channel, queue_name, message.payload(), dup);
         }
 
         let settle_target = self.record_as_sent(message);

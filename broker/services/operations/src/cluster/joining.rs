@@ -1,19 +1,23 @@
 //! Admits a node to the cluster.
 
+use std::path::Path;
+use std::sync::Arc;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use warren_api::{
-    Access, Caller, Cause, Details, Document, Effect, Failure, Handlers, MemberRow, Operation,
-    Scope,
+    Access, Caller, Cause, Details, Document, Effect, Failure, Handlers, Hint, MemberRow,
+    Operation, Scope,
 };
 use warren_config::{Address, Config};
 use warren_directory::directory::Replica;
-use warren_machines::metadata::{Catalog, Change, Refusal, recovery_epoch_of};
+use warren_machines::metadata::{Catalog, Change, Queue, QueuePurpose, Refusal, recovery_epoch_of};
 use warren_model::name::node_id_from_name;
 use warren_proto::NodeId;
 
 use super::replicas::own_metadata_replica;
 use crate::Broker;
+use crate::definitions::initial;
 
 pub(super) fn register(handlers: &mut Handlers, broker: &Broker) {
     handlers.add::<AdmitNode>(broker);
@@ -33,6 +37,9 @@ pub struct AdmitNode {
     /// The nodes that the node's configuration names, all of which must be part of the cluster.
     #[serde(default)]
     pub seeds: Vec<String>,
+    /// Whether the node first wants to hear from its other seeds if this one is an unused lone node.
+    #[serde(default)]
+    pub declines_unused: bool,
     /// The newest format version that the node supports.
     pub version: u16,
 }
@@ -81,6 +88,21 @@ impl Operation for AdmitNode {
     }
 
     async fn run(self, broker: &Broker, _: &Caller) -> Result<JoinedRow, Failure> {
+        if self.declines_unused && is_unused_lone_node(broker) {
+            let text = "the node is a cluster of one, and unused";
+            return Err(Failure::new(Cause::Temporary, text).with_hint(Hint::UnusedLoneNode));
+        }
+
+        let outcome = self.admit(broker).await;
+        if broker.info.had_cluster || !broker.catalog().cluster_id().is_empty() {
+            return outcome.map_err(|failure| failure.with_hint(Hint::MayHaveCluster));
+        }
+        outcome
+    }
+}
+
+impl AdmitNode {
+    async fn admit(self, broker: &Broker) -> Result<JoinedRow, Failure> {
         let node = node_id_from_name(&self.name);
         let data_dir_id = self.usable_data_dir_id(&broker.catalog(), node);
         let is_rejoining = broker.catalog().is_rejoining(node, &self.name, data_dir_id);
@@ -128,9 +150,7 @@ impl Operation for AdmitNode {
         tracing::info!(node = self.name, data_dir_id, "a node joins the cluster");
         Ok(reply)
     }
-}
 
-impl AdmitNode {
     /// The request with which the configured node joins a cluster.
     ///
     /// # Errors
@@ -155,6 +175,7 @@ impl AdmitNode {
             data_dir_id,
             takes_other_id: true,
             seeds,
+            declines_unused: false,
             version,
         })
     }
@@ -230,6 +251,17 @@ impl AdmitNode {
         }
         Ok(())
     }
+}
+
+/// Whether this node is alone, and has no data of its own. The count of its messages may lag, so this
+/// must not decide about deleting anything.
+fn is_unused_lone_node(broker: &Broker) -> bool {
+    let catalog = broker.catalog();
+    let is_store = |queue: &Arc<Queue>| queue.purpose == QueuePurpose::ProtocolStore;
+    broker.nodes().len() == 1
+        && broker.own_statistics().queue_totals().lengths.messages == 0
+        && !catalog.all_queues().any(is_store)
+        && initial::are_unchanged(Path::new(&broker.info.data_dir), &catalog)
 }
 
 /// The reply for a node that has been admitted.

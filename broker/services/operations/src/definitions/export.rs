@@ -209,7 +209,7 @@ pub(crate) fn for_backup(catalog: &Catalog, cluster_name: &str) -> Value {
 
 /// A hash of all definitions, as text. It does not depend on the release that computes it, unless
 /// the definitions get new fields.
-pub fn fingerprint(catalog: &Catalog) -> String {
+pub(super) fn fingerprint(catalog: &Catalog) -> String {
     let mut definitions = export_cluster(catalog, "", Format::Backup);
     definitions.header = DefinitionsHeader::default();
     let hash = Sha256::digest(warren_api::json::write(&definitions));

@@ -12,8 +12,13 @@ from pathlib import Path
 import pika
 from engine import WORK, address, blocks, docker, inside, run, start_host, until
 
-HOSTS = ("a", "b", "c")
+# The containers' names. Docker refuses the hosts' names, which have only one letter.
+A, B, C = HOSTS = ("host-a", "host-b", "host-c")
 PASSWORD = "the password of app"
+
+
+def host_name(host):
+    return host.removeprefix("host-")
 
 
 def start_hosts():
@@ -23,7 +28,9 @@ def start_hosts():
             shutil.copy(package, ".")
     docker("network", "create", "hosts")
     for host in HOSTS:
-        start_host(host, host, "--network", "hosts", "-v", f"{Path.cwd()}:/files")
+        name = host_name(host)
+        options = ["--network=hosts", f"--network-alias={name}", f"--volume={Path.cwd()}:/files"]
+        start_host(host, name, *options)
 
 
 def run_on(host, script):
@@ -41,7 +48,7 @@ def follow(page, heading):
         if place == "# On your own machine":
             run("bash", "-exo", "pipefail", "-c", script)
         elif place == "# On one host":
-            run_on(HOSTS[0], script)
+            run_on(A, script)
         else:
             assert place in ("# On each host", "# On each host, one after the other")
             for host in HOSTS:
@@ -52,7 +59,7 @@ def open_channel(host, has_tls):
     options = {"port": 5672}
     if has_tls:
         context = ssl.create_default_context(cafile="ca.pem")
-        options = {"port": 5671, "ssl_options": pika.SSLOptions(context, host)}
+        options = {"port": 5671, "ssl_options": pika.SSLOptions(context, host_name(host))}
     credentials = pika.PlainCredentials("app", PASSWORD)
     parameters = pika.ConnectionParameters(address(host), credentials=credentials, **options)
     channel = pika.BlockingConnection(parameters).channel()
@@ -68,9 +75,9 @@ def publish_a_job(host, has_tls=False):
 
 
 def assert_a_job_outlives_its_host(has_tls):
-    publish_a_job("a", has_tls)
-    docker("kill", "a")
-    channel = open_channel("b", has_tls)
+    publish_a_job(A, has_tls)
+    docker("kill", A)
+    channel = open_channel(B, has_tls)
     until("the job is there", lambda: channel.basic_get("jobs")[2] == b"a job")
 
 
@@ -111,11 +118,11 @@ def test_three_packages_become_a_cluster():
 def test_a_host_with_data_of_its_own_keeps_them_and_says_so():
     start_hosts()
     follow("production", "1. Install")
-    inside("a", "warrenctl declare_queue mine --user guest")
+    inside(A, "warrenctl declare_queue mine --user guest")
     for heading in ("2. Make a cookie", "4. Form the cluster", "5. Add users"):
         follow("production", heading)
-    assert "stays a cluster of one" in inside("a", "journalctl -u warren")
-    assert "mine" in inside("c", "warrenctl list_queues name")
+    assert "stays a cluster of one" in inside(A, "journalctl -u warren")
+    assert "mine" in inside(C, "warrenctl list_queues name")
 
 
 def test_three_tarballs_with_tls_become_a_cluster_and_change_their_keys():
@@ -123,9 +130,9 @@ def test_three_tarballs_with_tls_become_a_cluster_and_change_their_keys():
     follow("install", "The tarball")
     for heading in ("2. Make a cookie", "3. Turn on TLS", "4. Form the cluster", "5. Add users"):
         follow("production", heading)
-    publish_a_job("a", has_tls=True)
+    publish_a_job(A, has_tls=True)
     old_cookie = Path("cookie").read_text().strip()
-    old_hash = inside("a", "warrenctl erlang_cookie_hash")
+    old_hash = inside(A, "warrenctl erlang_cookie_hash")
 
     with majority_is_kept():
         follow("security", "Renewing certificates")
@@ -134,6 +141,6 @@ def test_three_tarballs_with_tls_become_a_cluster_and_change_their_keys():
         follow("security", "Changing the authority")
         follow("security", "Changing the secret")
 
-    assert inside("a", "warrenctl erlang_cookie_hash") != old_hash
-    assert "secret" in inside("b", f"! warrenctl --erlang-cookie {old_cookie} ping")
+    assert inside(A, "warrenctl erlang_cookie_hash") != old_hash
+    assert "secret" in inside(B, f"! warrenctl --erlang-cookie {old_cookie} ping")
     assert_a_job_outlives_its_host(has_tls=True)

@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
-# The README's commands on a machine that has nothing: tests/run.sh fresh [all]
+# The README's commands on a machine that has nothing: tests/run.sh fresh [all | conda]
 # It makes a minimal Debian tree with debootstrap, with one user who may use sudo. The tree gets the Rust toolchain,
 # this machine's resolver and CA certificates, and the files that git tracks here; no cache and no other package.
 # That user then runs each line of the README's `sh` blocks and each of its `python` blocks, in their order. The line
 # `tests/run.sh all` is left out unless `all` is given.
 # It needs root or sudo, 20 GB, and the ports of a default cluster. It ends with the time of each command.
+# With `conda`, the tree has neither sudo nor apt, and gets this machine's micromamba. The user installs conda-forge's
+# compilers and fetches the crates. In a network namespace, which leaves this machine's ports alone, the user then starts
+# a cluster, runs the drill and runs the default test suites.
 # FRESH_DEBIAN (bookworm): the release. FRESH_MIRROR (http://deb.debian.org/debian): its archive.
 # FRESH_DIR (/var/tmp): where the tree is made. It is deleted afterwards, unless a command failed.
 set -euo pipefail
@@ -16,7 +19,7 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 GUEST=/home/stranger
 CERTIFICATES=/etc/ssl/certs/ca-certificates.crt
 
-# furnish TREE TOOLCHAIN: as root, makes the tree, and unpacks the sources on standard input into it.
+# furnish TREE TOOLCHAIN [MICROMAMBA]: as root, makes the tree, and unpacks the sources on standard input into it.
 furnish() {
   local tree=$1 release=${FRESH_DEBIAN:-bookworm}
   say "Making a bare Debian $release in $tree ..."
@@ -30,14 +33,25 @@ furnish() {
   cp -RL --parents --remove-destination /etc/{resolv.conf,hosts} $CERTIFICATES /usr/local/share/ca-certificates "$tree"
   tar -C "$2" --exclude=./share -c . | tar -C "$tree/usr/local" -x
   chroot "$tree" useradd --create-home --shell /bin/bash stranger
-  echo 'stranger ALL=(ALL) NOPASSWD: ALL' >"$tree/etc/sudoers.d/stranger"
+  if [ -n "${3:-}" ]; then
+    cp "$3" "$tree/usr/local/bin/micromamba"
+    rm "$tree"/usr/bin/{sudo,apt,apt-*,dpkg,dpkg-*}
+  else
+    echo 'stranger ALL=(ALL) NOPASSWD: ALL' >"$tree/etc/sudoers.d/stranger"
+  fi
   mkdir "$tree$GUEST/warren"
   tar -C "$tree$GUEST/warren" -x
   chroot "$tree" chown -R stranger: $GUEST
 }
 
-# enter TREE [all]: as the first process of new mount and process namespaces, runs the README in the tree.
+# enter TREE FUNCTION [ARGUMENT]: as the first process of new mount and process namespaces, runs one of the functions
+# below in the tree, as its user.
 enter() {
+  if [ "$2" = conda_run ]; then
+    ip link set lo up
+    # Some tests connect from an address that is not a loopback address.
+    ip address add 192.0.2.2/24 dev lo
+  fi
   mount --bind "$1" "$1"
   cd "$1"
   mount -t proc proc proc
@@ -49,7 +63,7 @@ enter() {
   umount -l /mnt
   cd $GUEST/warren
   setpriv --reuid stranger --regid stranger --init-groups --reset-env \
-    env {SSL_CERT_FILE,NODE_EXTRA_CA_CERTS,PIP_CERT}=$CERTIFICATES tests/install/fresh.sh readme "${2:-}" || exit
+    env {SSL_CERT_FILE,NODE_EXTRA_CA_CERTS,PIP_CERT}=$CERTIFICATES tests/install/fresh.sh "$2" "${3:-}" || exit
 }
 
 # readme [all]: runs the README's commands, up to the first that fails.
@@ -69,6 +83,26 @@ readme() {
   printf '%s\n' '' "${times[@]}" "${#times[@]} passed, 0 failed"
 }
 
+# Does what needs the network: installs conda-forge's packages, and fetches the crates.
+conda_fetch() {
+  local times=()
+  step 'micromamba create' \
+    micromamba create -qy -p $GUEST/tools --ssl-verify $CERTIFICATES -c conda-forge "${CONDA_PACKAGES[@]}"
+  step 'cargo fetch' cargo fetch --locked --quiet
+}
+
+# Runs the first commands with conda-forge's tools, up to the first that fails.
+conda_run() {
+  local line activation times=()
+  # `micromamba run` would wait for the nodes, which outlive the command that starts them.
+  activation=$(micromamba shell activate --shell bash -p $GUEST/tools)
+  for line in 'deploy/cluster.sh up' '.cluster/bin/warrenctl cluster_status' 'deploy/cluster.sh drill' \
+    'deploy/cluster.sh down' tests/run.sh; do
+    step "$line" bash -c "$activation"$'\n'"$line"
+  done
+  printf '%s\n' '' "${times[@]}" "${#times[@]} passed, 0 failed"
+}
+
 # step NAME COMMAND...: runs COMMAND and adds its time to `times`.
 step() {
   local name=$1 began=$SECONDS ticks
@@ -83,20 +117,33 @@ step() {
 children_ticks() { awk '{ print $16 + $17 }' /proc/$$/stat; }
 
 case ${1:-} in
-  furnish | enter | readme) "$@" ;;
-  '' | all)
+  furnish | enter | readme | conda_fetch | conda_run) "$@" ;;
+  '' | all | conda)
     command -v rustc >/dev/null || PATH=$PATH:$HOME/.cargo/bin
     toolchain=$(rustc --print sysroot) || die "It needs Rust from https://rustup.rs"
     [ "$toolchain" != /usr ] || die "It needs Rust in a directory of its own, as https://rustup.rs installs it"
     # shellcheck disable=SC2046 # a list of words
     install $(missing debootstrap debootstrap; missing git git)
+    micromamba=
+    if [ "${1:-}" = conda ]; then
+      micromamba=$(command -v micromamba) || die "It needs micromamba: https://mamba.readthedocs.io"
+      # shellcheck disable=SC2046 # a list of words
+      install $(missing ip iproute2)
+    fi
     need_root "make a Debian tree"
     as=("${AS_ROOT[@]}" env "PATH=$PATH:/usr/sbin:/sbin" "FRESH_DEBIAN=${FRESH_DEBIAN:-}" "FRESH_MIRROR=${FRESH_MIRROR:-}")
     tree=$(mktemp -d "${FRESH_DIR:-/var/tmp}/warren-fresh.XXXXXX")
     trap '[ ! -d "$tree" ] || say "The tree is kept: $tree"' EXIT
-    git -C "$TOP" ls-files -z | tar -C "$TOP" --null -T - -c | "${as[@]}" "$0" furnish "$tree" "$toolchain" || exit
+    git -C "$TOP" ls-files -z | tar -C "$TOP" --null -T - -c | "${as[@]}" "$0" furnish "$tree" "$toolchain" "$micromamba" ||
+      exit
     # The nodes and the mounts end with the namespaces.
-    "${as[@]}" unshare --mount --pid --fork --kill-child "$0" enter "$tree" "${1:-}" || exit
+    isolated=("${as[@]}" unshare --mount --pid --fork --kill-child)
+    if [ -n "$micromamba" ]; then
+      "${isolated[@]}" "$0" enter "$tree" conda_fetch || exit
+      "${isolated[@]}" --net "$0" enter "$tree" conda_run || exit
+    else
+      "${isolated[@]}" "$0" enter "$tree" readme "${1:-}" || exit
+    fi
     "${as[@]}" rm -rf --one-file-system "$tree" ;;
   -h | --help) usage ;;
   *) usage >&2; exit 64 ;;

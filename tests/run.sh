@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds and runs tests: tests/run.sh [-v] [SUITE... | long | all]
-# Without a name, it runs these, which need nothing but what the build needs:
+# Without a name, it runs these, which need nothing but what the build needs and the program openssl:
 #   unit         tests inside the crates, and of the scripts; PROPTEST_RNG_SEED (1) chooses the property tests' inputs
 #   simulation   a whole cluster's cores in one thread per seed: the first seeds, and those that once found a bug
 #   conformance  AMQP 0-9-1, 1.0 and HTTP over raw sockets: three nodes, with clients and their queues' leaders apart
@@ -21,6 +21,7 @@
 # These only run when they are named:
 #   clients      a part of interop: one stock client for each protocol, RabbitMQ's tutorials, and deploy/examples
 #   cores        the conformance cases and the drill, on nodes that believe that they have 64 cores
+#   arm64        the conformance cases and the drill, on two arm64 nodes under QEMU and one amd64 node; needs Debian
 #   strict       hostile with longer attacks, and with limits for bystanders' latency and the nodes' memory
 #   image        the image, the packages, Kubernetes' pods, monitoring and the guide's commands, in containers; it needs
 #                root or sudo, and micromamba or conda. WARREN_TEST_PROGRAM names another program to pack
@@ -31,7 +32,7 @@
 #   upgrade      from the latest release, which it builds, to this build and back, node by node and under load
 #   soak         all protocols for SOAK_S (7,200) seconds while nodes fail: nothing is lost, and nothing leaks.
 #                WARREN_TEST_PROGRAM names another program to run
-# tests/run.sh fresh [all] runs the README's commands on a bare Debian: see tests/install/fresh.sh.
+# tests/run.sh fresh [all | conda] runs the README's commands on a bare Debian: see tests/install/fresh.sh.
 # A suite that mostly waits runs beside one that does not. Each gets a line when it ends, with the output of what failed.
 # With -v, they run one after the other and show all their output. The last line is `N passed, N failed`, and the status
 # is 0 only if every suite ran and nothing failed. The suites have directories and ports of their own, so that a cluster
@@ -44,10 +45,10 @@ TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 QUICK=(unit simulation conformance durability)
 LONG=(mutations operations chaos hostile answers console interop single seeds fuzz)
-SUITES=("${QUICK[@]}" "${LONG[@]}" clients cores strict image logins mqtt oracle migration upgrade soak)
+SUITES=("${QUICK[@]}" "${LONG[@]}" clients cores strict image logins mqtt oracle migration upgrade soak arm64)
 # The suites that wait for timers and disks, and those that need the machine for themselves.
 WAITING=(chaos hostile durability operations interop)
-ALONE=(strict image upgrade soak)
+ALONE=(strict image upgrade soak arm64)
 JSONSCHEMA_VERSION=4.26.0
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
@@ -157,7 +158,7 @@ build_tests() {
       simulation | conformance | durability | operations | chaos) targets+=(--test "$suite") ;;
       upgrade) targets+=(--test operations) ;;
       seeds | mutations) targets+=(--test simulation) ;;
-      single | cores) targets+=(--test conformance) ;;
+      single | cores | arm64) targets+=(--test conformance) ;;
     esac
   done
   cargo build --locked --workspace "${targets[@]}"
@@ -193,6 +194,16 @@ cores() {
   conformance
   cluster_up cores
   live deploy/cluster.sh drill
+  echo "1 passed, 0 failed"
+}
+
+arm64() {
+  WARREN_BIN=$(tests/arm64/build.sh)
+  conformance
+  cluster_up arm64
+  grep -qa aarch64 "/proc/$(cat "$WARREN_CLUSTER_DIR/node1/pid")/cmdline" || die "Node 1 does not run as arm64"
+  # Emulated nodes are several times slower.
+  WARREN_DRILL_RATE=500 live deploy/cluster.sh drill
   echo "1 passed, 0 failed"
 }
 
@@ -348,6 +359,7 @@ migration() { "${AS_ROOT[@]}" env "PATH=$PATH" "HOME=$HOME" tests/compatibility/
 
 # packages SUITE: prints the Debian packages that it needs and that are missing.
 packages() {
+  case $1 in unit | durability | operations | upgrade | arm64) missing openssl openssl ;; esac
   case $1 in interop | clients | console | hostile | answers | cores | strict | image | logins | mqtt | migration | soak) missing openssl openssl ;; esac
   case $1 in interop | clients | chaos | hostile | answers | strict | image | logins | mqtt | oracle | migration | soak) missing python3 python3 ;; esac
   case $1 in interop | console | image | logins) missing node nodejs; missing npm npm ;; esac
@@ -357,6 +369,7 @@ packages() {
   case $1 in interop | clients) missing python3-config python3-dev; pkg-config --exists openssl || echo libssl-dev ;; esac
   case $1 in
     upgrade) missing git git ;;
+    arm64) missing aarch64-linux-gnu-g++ g++-aarch64-linux-gnu; missing qemu-aarch64 qemu-user ;;
     console) missing chromium chromium ;;
     logins) missing chromium chromium; missing java default-jdk-headless; missing debootstrap debootstrap; missing curl curl ;;
     oracle | migration) missing debootstrap debootstrap ;;

@@ -40,24 +40,12 @@ cross_build() {
   build 'Warren for arm64' cargo build --locked --workspace --bin warren --target $TRIPLE
 }
 
-write_launcher() {
+build_launcher() {
   mkdir -p "$DIR/bin" "$DIR/qemu"
   # deploy/cluster.sh recognizes a node by the name of its executable.
   cp --remove-destination "$(command -v qemu-aarch64)" "$DIR/qemu/warren"
-  # A preloaded library is for this machine: it acts on the system calls that QEMU makes for the node.
-  # With its default processor and large pages, QEMU 7.2 reports a false segmentation fault in the loader's last page.
-  cat >"$DIR/bin/warren" <<SCRIPT
-#!/bin/bash
-case \$1:\${2:-} in
-  --config:*/node1/warren.toml) cpu=cortex-a72 page_bytes=4096 ;;
-  --config:*/node2/warren.toml) cpu=neoverse-n1 page_bytes=65536 ;;
-  # The name by which the program is called selects a command, such as rabbitmqctl.
-  *) exec -a "\$0" '$CARGO_TARGET_DIR/debug/warren' "\$@" ;;
-esac
-exec '$DIR/qemu/warren' -L '$DIR/root' -cpu \$cpu -p \$page_bytes -U LD_PRELOAD \\
-  '$CARGO_TARGET_DIR/$TRIPLE/debug/warren' "\$@"
-SCRIPT
-  chmod +x "$DIR/bin/warren"
+  cc -O2 -o "$DIR/bin/warren" "$TOP/tests/arm64/launcher.c" -DQEMU="\"$DIR/qemu/warren\"" -DROOT="\"$DIR/root\"" \
+    -DNATIVE="\"$CARGO_TARGET_DIR/debug/warren\"" -DARM64="\"$CARGO_TARGET_DIR/$TRIPLE/debug/warren\""
 }
 
 case ${1:-} in -h | --help) usage; exit 0 ;; esac
@@ -68,5 +56,5 @@ install $(missing aarch64-linux-gnu-g++ g++-aarch64-linux-gnu; missing qemu-aarc
 [ -d "$(rustc --print target-libdir --target $TRIPLE)" ] || rustup target add $TRIPLE >&2
 [ -d "$DIR/root" ] || fetch_libraries >&2
 cross_build
-write_launcher
+build_launcher
 echo "$DIR/bin"

@@ -138,8 +138,12 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
             "a new one is refused"
         );
         if !has_groups {
+            // The older tool lacks this command.
+            cluster.tool = Release::Newer.program();
             let refusal = cluster.ctl(node, &["pause_queue", "ordered"]);
-            assert!(refusal.is_err_and(|text| text.contains("enable_feature_flag")));
+            cluster.tool = Release::Older.program();
+            let text = refusal.expect_err("the older nodes cannot pause a queue");
+            assert!(text.contains("enable_feature_flag"), "{text}");
         }
         assert_eq!(
             add_two_and_hold(&cluster, node, "ordered"),

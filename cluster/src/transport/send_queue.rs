@@ -434,8 +434,8 @@ impl State {
     }
 
     /// Queues the envelope. It takes the express lane, which is sent first, if it is short, has no
-    /// shared parts, may overtake everything in the bulk lane, and finds room there. Otherwise it takes the bulk
-    /// lane.
+    /// shared parts, may overtake everything in the bulk lane, and finds room there. Otherwise it
+    /// takes the bulk lane.
     fn push(&mut self, envelope: Envelope, shared_parts: Vec<Range<usize>>) {
         let flow = OrderedFlow::of(envelope.port, envelope.to);
         let bytes = charged_bytes(&envelope);

@@ -220,7 +220,7 @@ pub async fn leaders_of(
     broker.caches.leaders.get_or_stale(will_do, query).await
 }
 
-/// Queries up to [`QUERIED_MAX`] of `queues` for their live status: those without a leader and
+/// Queries up to `QUERIED_MAX` of `queues` for their live status: those without a leader and
 /// those that `needs_query` selects.
 pub async fn replicas_of(
     broker: &Broker,

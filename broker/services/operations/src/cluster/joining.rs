@@ -102,6 +102,7 @@ impl Operation for AdmitNode {
 }
 
 impl AdmitNode {
+    /// Checks the request, and adds the node to the metadata.
     async fn admit(self, broker: &Broker) -> Result<JoinedRow, Failure> {
         let node = node_id_from_name(&self.name);
         let data_dir_id = self.usable_data_dir_id(&broker.catalog(), node);

@@ -1,6 +1,6 @@
 //! Changes where a queue's replicas are, and which of them is to lead.
 //!
-//! A [`Move`] states [`PlacementConstraints`], to which the reconciler keeps from then on, and a
+//! A `Move` states [`PlacementConstraints`], to which the reconciler keeps from then on, and a
 //! placement that applies at once. The queue's leader then performs the membership change or the
 //! leader transfer.
 

@@ -290,7 +290,8 @@ impl Operation for RescheduleMessages {
 }
 
 /// Lets messages stay in their queue, although they were to be moved or discarded when they come
-/// back from their consumers, or wait for the target of such a move. It needs the permission to read the queue.
+/// back from their consumers, or wait for the target of such a move. It needs the permission to
+/// read the queue.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CancelPendingActions {

@@ -1,6 +1,6 @@
 //! Explains why a queue's messages are or are not being delivered.
 //!
-//! `collect` gathers the facts for the queue's [`diagnosis`]. The other submodules add findings about
+//! `collect` gathers the facts for the queue's diagnosis. The other submodules add findings about
 //! its message groups and its balance.
 
 use schemars::JsonSchema;

@@ -1,7 +1,7 @@
 //! What setting a policy has done to the queues and exchanges of its vhost.
 //!
 //! Only one user policy and one operator policy apply to an object, so a new policy can take all
-//! keys of another one away, or have no effect at all. [`PolicyEffect::between`] finds that out by
+//! keys of another one away, or have no effect at all. `PolicyEffect::between` finds that out by
 //! comparing two catalogs. It reads only the policy's own vhost, so a tenant may see all of the
 //! result. Its work grows with the number of objects, so it must not run on the metadata's thread.
 

@@ -311,7 +311,7 @@ async fn request_join_from_seeds(
             Err(failure) => failure,
         };
 
-        if !failure.is_retryable() && !ignores_refusals {
+        if discovery::is_refusal(&failure) && !ignores_refusals {
             return Err(Error::Refused(failure.text));
         }
         seed.state = SeedState::of(&failure);

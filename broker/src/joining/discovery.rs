@@ -37,6 +37,12 @@ impl SeedState {
     }
 }
 
+/// Whether the failure of a join request is the seed's last word. A seed that stops waiting and
+/// starts drops the requests that it has not answered, and those fail without a cause.
+pub(super) fn is_refusal(failure: &Failure) -> bool {
+    !failure.is_retryable() && failure.kind != Cause::Failed
+}
+
 /// Decides by the states of all other seeds.
 ///
 /// An unused lone node is joined only if it is the last one, so that two nodes cannot choose
@@ -59,6 +65,14 @@ pub(super) fn next_step(seeds: &[SeedState]) -> NextStep {
 mod tests {
     use super::SeedState::{New, Unknown, UnusedLoneNode};
     use super::*;
+
+    #[test]
+    fn a_request_that_a_starting_seed_has_dropped_is_no_refusal() {
+        let dropped = Failure::new(Cause::Failed, "the node gave up on the call");
+        assert!(!is_refusal(&dropped));
+        assert_eq!(SeedState::of(&dropped), Unknown);
+        assert!(is_refusal(&Failure::invalid("the node is too old")));
+    }
 
     #[test]
     fn a_node_acts_only_when_no_seed_can_have_data() {

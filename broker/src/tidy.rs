@@ -359,19 +359,25 @@ fn cores_name_no_runtime_store_or_clock() {
     );
 }
 
+/// The metadata must work the same in a build without MQTT, so they know which policies can match
+/// its sessions.
 #[test]
-fn beneath_the_protocols_only_the_stored_message_names_mqtt() {
-    let mut naming = sources(&[CORES, NODE, CLUSTER, "../proto"].join(" "));
-    naming.retain(|(file, text)| !is_within(file, "mqtt") && text.to_lowercase().contains("mqtt"));
-    assert_eq!(
-        Vec::from_iter(
-            naming
-                .into_iter()
-                .map(|(file, _)| file)
-                .collect::<BTreeSet<_>>()
-        ),
-        ["lib", "message/format", "record"]
-    );
+fn beneath_the_protocols_only_stored_messages_and_policies_name_mqtt() {
+    let mut naming = BTreeSet::new();
+    for (file, text) in sources(&[CORES, NODE, CLUSTER, "../proto"].join(" ")) {
+        if !is_within(&file, "mqtt") && text.to_lowercase().contains("mqtt") {
+            naming.insert(file);
+        }
+    }
+
+    let allowed = [
+        "lib",
+        "message/format",
+        "metadata/bounds",
+        "metadata/policy",
+        "record",
+    ];
+    assert_eq!(Vec::from_iter(naming), allowed);
 }
 
 /// The compiler silently ignores a file that no `mod` declares.

@@ -10,7 +10,7 @@ import { Awaiting, Badge, Failure, Page } from "../ui.js";
 /** The page shows so many of the latest changes that pass its filters. */
 const SHOWN_MAX = 200;
 
-const TONES = { done: "good", refused: "bad", failed: "warn", unknown: "warn" };
+const TONES = { begun: "", done: "good", refused: "bad", failed: "warn", unknown: "warn" };
 
 /** The filters by their parameter in the page's address. `user` is taken by the sign-in form. */
 const FILTERS = { object: "Queue or other object", by: "User", operation: "Operation" };

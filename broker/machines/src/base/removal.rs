@@ -21,7 +21,7 @@ pub struct RemovalCounts([u64; RemovalReason::ALL.len()]);
 const FIRST_RELEASE_REASONS: usize = RemovalReason::Lost as usize + 1;
 
 /// JSON has the later reasons' counts unless they are 0, as they are while the cluster has a node of
-/// release 0.1.0. A snapshot has them [elsewhere](RemovalCounts::of_later_reasons).
+/// release 0.1.0. A snapshot has them elsewhere.
 impl Serialize for RemovalCounts {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (first, later) = self

@@ -2,6 +2,7 @@
 
 `tests/run.sh soak` starts the cluster. SOAK_S (7200) is the duration, and SOAK_SAMPLES names a file for the samples.
 Checked clients account for every message. Other clients come and go, with their queues, so that what leaks shows.
+An operator moves jobs between two queues all the time, and each job must be there once at the end.
 Node 1 is never killed, because a restart would hide a leak.
 """
 
@@ -18,7 +19,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 
 SECONDS = int(os.environ.get("SOAK_S", 7200))
@@ -33,6 +34,7 @@ CHECKED = {
     "amqp091-quorum": "--queue-type quorum --rate 600 --size 1024",
     "amqp091-classic": "--queue-type classic --rate 600 --size 256",
     "amqp091-large": "--queue-type quorum --rate 15 --size 100000",
+    "message-groups": "--queue-type quorum --keys 100 --message-groups --rate 300 --size 256",
     "amqp10": "--protocol amqp10 --rate 300 --size 256",
     "mqtt5-qos2": "--protocol mqtt5 --qos 2 --rate 150 --size 64",
     "mqtt311-qos1": "--protocol mqtt311 --qos 1 --rate 150 --size 64",
@@ -49,6 +51,9 @@ PASSING = {
     "amqp10-links": "--protocol amqp10 --queues 10 --rate 500 --seconds 2",
     "mqtt-clean": "--protocol mqtt5 --publishers 20 --consumers 20 --rate 100 --seconds 2",
 }
+PAUSED = "message-groups-1"
+# An operator moves so many jobs back and forth between these queues.
+MOVED_JOBS, MOVED_BETWEEN = 200, ("jobs", "parked")
 # The name of each fault, and the commands of cluster.sh that cause and repair it.
 FAULTS = [
     ("node 2 killed", ["kill 2"], ["start 2"]),
@@ -59,6 +64,10 @@ FAULTS = [
     ("nodes 2 and 3 killed", ["kill 2", "kill 3"], ["start 2", "start 3"]),
     ("node 3 frozen", ["freeze 3"], ["start 3"]),
     ("node 3 replaced", ["kill 3"], ["replace 3", "ctl await_redundancy"]),
+    ("disk 1 hung", ["hang 1"], ["start 1"]),
+    ("node 2 shut down", ["ctl -n warren2 shutdown"], ["start 2"]),
+    ("disk 3 hung", ["hang 3"], ["start 3"]),
+    ("a queue paused", [f"ctl pause_queue {PAUSED}"], [f"ctl resume_queue {PAUSED}"]),
 ]
 CALM_S = 10
 # A resource is level if its median in the last quarter is at most this factor of that in the second, plus this much.
@@ -138,6 +147,45 @@ def operate():
         return False
 
 
+def ctl(*arguments):
+    return subprocess.run([CLUSTER, "ctl", *arguments], capture_output=True, text=True)
+
+
+def publish_jobs():
+    """Publishes each job twice. The queue remembers the first copy's key, and drops the second."""
+    arguments = {"x-queue-type": "quorum", "x-message-deduplication": True, "x-cache-ttl": 600_000}
+    for queue in MOVED_BETWEEN:
+        assert request("PUT", f"queues/%2F/{queue}", {"durable": True, "arguments": arguments})
+    for number in [*range(MOVED_JOBS)] * 2:
+        message = {
+            "routing_key": MOVED_BETWEEN[0],
+            "payload": json.dumps({"job": number}),
+            "payload_encoding": "string",
+            "properties": {"headers": {"x-deduplication-header": number}},
+        }
+        assert request("POST", "exchanges/%2F/amq.default/publish", message)
+
+
+def move_jobs(outcomes):
+    """The moves are slow, so that most faults strike one."""
+    for source, target in itertools.cycle([MOVED_BETWEEN, MOVED_BETWEEN[::-1]]):
+        if is_over.wait(1):
+            return
+        options = ["--where", "body.job >= 0", "--to-queue", target, "--per-second", "50"]
+        outcomes["moves", ctl("move_messages", source, *options).returncode == 0] += 1
+
+
+def count_jobs():
+    """How many copies of each job the two queues have."""
+    copies = Counter()
+    for queue in MOVED_BETWEEN:
+        counted = ctl("count_messages", queue, "--group-by", "body.job", "--silent")
+        for row in counted.stdout.splitlines():
+            job, count = row.split("\t")[-2:]
+            copies[int(job)] += int(count)
+    return copies
+
+
 def come_and_go(outcomes):
     """These fail when a fault strikes them. The next of the same name deletes what they have left, or names it in its error."""
     for name in itertools.cycle([*PASSING, "operators"]):
@@ -151,7 +199,7 @@ def come_and_go(outcomes):
             )
             outcomes[name, ended.returncode == 0] += 1
             for queue in re.findall(rf"{name}-\d+", ended.stderr.decode()):
-                subprocess.run([CLUSTER, "ctl", "delete_queue", queue], capture_output=True)
+                ctl("delete_queue", queue)
 
 
 def sample(node):
@@ -190,11 +238,26 @@ def levels(node, samples):
         )
 
 
+def summary(lines):
+    """Shortens a checked client's output to the longest pause for each kind of fault, and its last lines."""
+    pauses, others = defaultdict(list), []
+    for line in lines:
+        if fault := re.match(r" *\d+ s  (.*?) +pause ", line):
+            seconds = max(map(float, re.findall(r"([\d.]+) s for", line)))
+            pauses[fault[1]].append((seconds, line.rstrip()))
+        else:
+            others.append(line.rstrip())
+    longest = [f"{max(found)[1]} (the longest of {len(found)})" for found in pauses.values()]
+    return "\n".join("    " + line for line in longest + others[-10:])
+
+
 def main():
+    publish_jobs()
     checked = {name: start_checked(name, options) for name, options in CHECKED.items()}
     outcomes, samples, began = Counter(), [], time.monotonic()
-    passing = threading.Thread(target=come_and_go, args=[outcomes])
-    passing.start()
+    threads = [threading.Thread(target=work, args=[outcomes]) for work in (come_and_go, move_jobs)]
+    for thread in threads:
+        thread.start()
     try:
         while all(process.poll() is None for process, _ in checked.values()):
             at_s = round(time.monotonic() - began)
@@ -208,7 +271,8 @@ def main():
         is_over.set()
         for process, _ in checked.values():
             process.send_signal(signal.SIGINT)
-        passing.join()
+        for thread in threads:
+            thread.join()
     if path := os.environ.get("SOAK_SAMPLES"):
         Path(path).write_text("".join(json.dumps(row) + "\n" for row in samples))
 
@@ -217,13 +281,11 @@ def main():
     for name, (process, output) in checked.items():
         status = process.wait()
         output.seek(0)
-        verdicts.append(
-            (
-                status == 0,
-                f"{name}\n" + "".join("    " + line for line in output.readlines()[-16:]).rstrip(),
-            )
-        )
-    for name in [*PASSING, "operators"]:
+        verdicts.append((status == 0, f"{name}\n{summary(output.readlines())}"))
+    copies = count_jobs()
+    wrong = {job: copies[job] for job in range(MOVED_JOBS) if copies[job] != 1}
+    verdicts.append((not wrong, f"moved jobs that are not there once: {wrong}"))
+    for name in [*PASSING, "operators", "moves"]:
         good, bad = outcomes[name, True], outcomes[name, False]
         verdicts.append((good > bad, f"{name}: {good} runs, and {bad} that failed"))
     for node in (1, 2, 3):

@@ -10,6 +10,10 @@ use warren_tests::operator::ctl;
 use warren_tests::program::TOP;
 use warren_tests::sample::{self, Origin, Sample, VHOSTS, add_two_and_hold, declare_ordered};
 
+use self::additions::Additions;
+
+mod additions;
+
 /// In a release's directory: the data of three nodes that were killed, a backup, and their
 /// definitions.
 const ARCHIVE: &str = "sample.tar.gz";
@@ -46,8 +50,12 @@ fn check(cluster: &Cluster, node: usize, directory: &Path, origin: Origin) {
     let definitions =
         fs::read_to_string(directory.join("definitions.json")).expect("the archive has them");
     sample::check_definitions(cluster, node, &definitions);
-    for vhost in VHOSTS.iter() {
+    for vhost in VHOSTS {
         sample::check(cluster, node, vhost, origin);
+        let mut additions = Additions::connect(cluster, node, vhost);
+        if additions.are_in(&definitions) {
+            additions.check(cluster, node, origin);
+        }
     }
 }
 
@@ -100,13 +108,24 @@ fn the_backup_of_each_release_is_restored() {
 }
 
 fn record(archive: &Path) {
-    let mut cluster = Cluster::start_with(&[]);
+    let mut cluster = Cluster::prepare(&[]);
+    let listen = format!("listen = [{:?}]", cluster.stream_address(0));
+    cluster.configure(0, "stream", &listen);
+    cluster.start_all();
+
     let compacted = Sample::compacted(&cluster, VHOSTS[0]);
+    let mut compacted_additions = Additions::connect(&cluster, 1, VHOSTS[0]);
+    compacted_additions.fill(&cluster);
+    compacted_additions.compact(&cluster);
+
     // At a start, RocksDB moves what its write-ahead log has into tables.
     cluster.kill(0);
     cluster.start_node(0);
     cluster.await_healthy();
     let logged = Sample::new(&cluster, VHOSTS[1]);
+    let mut logged_additions = Additions::connect(&cluster, 1, VHOSTS[1]);
+    logged_additions.fill(&cluster);
+
     let file = |name| {
         cluster
             .path(0)
@@ -124,7 +143,7 @@ fn record(archive: &Path) {
         &["export_definitions", &file("definitions.json")],
     );
     cluster.kill_all(&[0, 1, 2]);
-    drop((compacted, logged));
+    drop((compacted, logged, compacted_additions, logged_additions));
     let options = "--owner=0 --group=0 --sort=name --exclude=reserve --exclude=LOG*";
     let files = "backup definitions.json node1/data node2/data node3/data";
     tar(

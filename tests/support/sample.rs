@@ -26,7 +26,7 @@ pub const VHOSTS: [&str; 2] = ["compacted", "logged"];
 const DELAY_MS: i64 = u32::MAX as i64;
 const TTL_MS: &str = "315360000000";
 /// So many bytes that are gone make a replica take a snapshot soon.
-const GARBAGE_LEN: usize = 300 << 10;
+pub const GARBAGE_LEN: usize = 300 << 10;
 
 /// Where a cluster has its state from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -158,19 +158,8 @@ impl Sample {
         });
         sender.disconnect();
         let sample = Self::fill(cluster, vhost);
-        let has_snapshots = |command: &[&str]| match cluster.rows(0, command)? {
-            rows if rows
-                .iter()
-                .all(|row| row["Snapshot Index"].as_i64() > Some(0)) =>
-            {
-                Ok(())
-            }
-            rows => Err(format!("{command:?}: {rows:?}")),
-        };
         for queue in queues {
-            await_some("a queue has snapshots", PATIENCE, || {
-                has_snapshots(&["quorum_status", "-p", vhost, queue])
-            });
+            await_snapshots(cluster, vhost, queue);
         }
         await_some("the metadata have snapshots", PATIENCE, || {
             ctl(
@@ -183,7 +172,7 @@ impl Sample {
                 ],
             );
             ctl(cluster, 0, &["clear_global_parameter", "filler"]);
-            has_snapshots(&["metadata_store_status"])
+            has_snapshots(cluster, &["metadata_store_status"])
         });
         sample
     }
@@ -282,6 +271,24 @@ impl Sample {
         Self {
             _clients: (client, slow, sender),
         }
+    }
+}
+
+/// Waits until each replica of the queue has a snapshot.
+pub fn await_snapshots(cluster: &Cluster, vhost: &str, queue: &str) {
+    await_some("a queue has snapshots", PATIENCE, || {
+        has_snapshots(cluster, &["quorum_status", "-p", vhost, queue])
+    });
+}
+
+/// Fails unless each replica that the command lists has a snapshot.
+fn has_snapshots(cluster: &Cluster, command: &[&str]) -> Result<(), String> {
+    let rows = cluster.rows(0, command)?;
+    let has_snapshot = |row: &Json| row["Snapshot Index"].as_i64() > Some(0);
+    if rows.iter().all(has_snapshot) {
+        Ok(())
+    } else {
+        Err(format!("{command:?}: {rows:?}"))
     }
 }
 

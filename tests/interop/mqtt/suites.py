@@ -32,7 +32,7 @@ SOURCES = "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ht
 
 # Patterns of the tests that must fail, with the reasons.
 DIFFERENT = {
-    r"v.* CONNECT 10 (Username (zero length|flag 1) ok|Password with 0x0000)": "the login has no password or a wrong one, which mosquitto takes for anonymous",
+    r"v.* CONNECT 10 (Username flag 1 ok|Password with 0x0000)": "the login has no password or a wrong one, which mosquitto takes for anonymous",
     r"v5.0 PUBLISH ALLOWED PROPERTIES subscription-identifier=(1|0x(FF){0,3}7F|0x(80){1,3}01) .*": "a client must not send a Subscription Identifier (MQTT-3.3.4-6)",
     "test_subscribe_failure": "it wants the code 80 for a refused filter; a missing permission gives 87, not authorized",
 }

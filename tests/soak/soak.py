@@ -51,7 +51,7 @@ PASSING = {
     "amqp10-links": "--protocol amqp10 --queues 10 --rate 500 --seconds 2",
     "mqtt-clean": "--protocol mqtt5 --publishers 20 --consumers 20 --rate 100 --seconds 2",
 }
-PAUSED = "message-groups-1"
+PAUSED = "amqp091-quorum-1"
 # An operator moves so many jobs back and forth between these queues.
 MOVED_JOBS, MOVED_BETWEEN = 200, ("jobs", "parked")
 # The name of each fault, and the commands of cluster.sh that cause and repair it.
@@ -69,7 +69,8 @@ FAULTS = [
     ("disk 3 hung", ["hang 3"], ["start 3"]),
     ("a queue paused", [f"ctl pause_queue {PAUSED}"], [f"ctl resume_queue {PAUSED}"]),
 ]
-CALM_S = 10
+# A fault lasts for at least FAULT_S. It lasts 15 s longer if the clients cannot go on, as without a majority.
+FAULT_S, CALM_S = 5, 10
 # A resource is level if its median in the last quarter is at most this factor of that in the second, plus this much.
 LEVEL = {"memory_mib": (1.1, 10), "disk_mib": (1.1, 30), "files": (1.1, 10), "threads": (1.0, 2)}
 
@@ -96,7 +97,12 @@ def start_checked(name, options):
             cause, repair = (
                 " && ".join(f'"$WARREN_TEST_NODES" {step}' for step in some) for some in steps
             )
-            command += ["--fault", fault, cause, f"{repair} && sleep {CALM_S}"]
+            command += [
+                "--fault",
+                fault,
+                f"{cause} && sleep {FAULT_S}",
+                f"{repair} && sleep {CALM_S}",
+            ]
     else:
         command += ["--seconds", str(10 * SECONDS + 3600)]
     output = tempfile.TemporaryFile("w+")
@@ -181,7 +187,7 @@ def count_jobs():
     for queue in MOVED_BETWEEN:
         counted = ctl("count_messages", queue, "--group-by", "body.job", "--silent")
         for row in counted.stdout.splitlines():
-            job, count = row.split("\t")[-2:]
+            _, job, count, *_ = row.split("\t")
             copies[int(job)] += int(count)
     return copies
 

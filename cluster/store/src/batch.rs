@@ -31,10 +31,13 @@ use super::{DamagedStore, RocksStore, keys};
 /// An entry with fewer bytes than this stays in RocksDB. Moving it to a blob file would save
 /// little, because RocksDB would then have to store its location.
 const LARGE_ENTRY_LEN_MIN: usize = 512;
-/// A write puts its large entries into the blob file only if they have this many bytes together: a
-/// block of the disk. Otherwise they stay in RocksDB, whose compactions rewrite them, which costs
-/// little for so few bytes.
-const BLOB_WRITE_LEN_MIN: usize = bodies::SHARED_BODY_BYTES_MIN;
+/// An entry of this length, which is a block of the disk, always goes to the blob file. There,
+/// damage costs only the messages that it hits, and not the whole entry.
+const ALWAYS_BLOB_ENTRY_LEN_MIN: usize = bodies::SHARED_BODY_BYTES_MIN;
+/// Shorter large entries go to the blob file only if a write has this many bytes of them. Otherwise
+/// they stay in RocksDB, and the write is synced in the ring. RocksDB writes them several times,
+/// but a sync of a growing file takes more requests, and those are scarce on a cloud's volume.
+const BLOB_WRITE_LEN_MIN: usize = 16 << 10;
 
 /// The RocksDB tombstones that a batch writes. The thread that reclaims disk space learns of them
 /// only after the write, or it could compact before the tombstones exist.
@@ -82,7 +85,7 @@ pub(super) fn fill_commit(
     let mut builder = BatchBuilder {
         store,
         commit,
-        uses_blob_file: large_entries_len(writes, &plan) >= BLOB_WRITE_LEN_MIN,
+        uses_blob_file: needs_blob_file(writes, &plan),
         tombstones: WrittenTombstones::default(),
     };
 
@@ -101,26 +104,36 @@ pub(super) fn fill_commit(
     Ok(builder.tombstones)
 }
 
-/// The total length of the large entries in `writes`, without their shared bodies.
-fn large_entries_len(writes: &[Write], plan: &BodySharingPlan) -> usize {
-    let len_if_large = |len: usize| if len >= LARGE_ENTRY_LEN_MIN { len } else { 0 };
+/// Whether the large entries of `writes` go to the blob file.
+fn needs_blob_file(writes: &[Write], plan: &BodySharingPlan) -> bool {
+    let mut large_entries_len = 0;
+    for len in entry_lens(writes, plan) {
+        if len >= ALWAYS_BLOB_ENTRY_LEN_MIN {
+            return true;
+        }
+        if len >= LARGE_ENTRY_LEN_MIN {
+            large_entries_len += len;
+        }
+    }
+    large_entries_len >= BLOB_WRITE_LEN_MIN
+}
 
+/// The length of each entry in `writes`, without its shared bodies.
+fn entry_lens(writes: &[Write], plan: &BodySharingPlan) -> Vec<usize> {
     let mut references = plan.references_per_entry.iter();
-    let mut total = 0;
+    let mut lens = Vec::new();
     for write in writes {
         match write {
             Write::Append { entries, .. } => {
                 for (entry, references) in entries.iter().zip(&mut references) {
-                    total += len_if_large(entry.data.len() - bodies::total_body_bytes(references));
+                    lens.push(entry.data.len() - bodies::total_body_bytes(references));
                 }
             }
-            Write::AppendStripped { stripped, .. } => {
-                total += len_if_large(stripped.entry.data.len());
-            }
+            Write::AppendStripped { stripped, .. } => lens.push(stripped.entry.data.len()),
             _ => {}
         }
     }
-    total
+    lens
 }
 
 impl BatchBuilder<'_, '_> {

@@ -17,6 +17,7 @@ use super::*;
 mod device;
 mod faults;
 mod pages;
+mod placement;
 mod sharing;
 mod slices;
 

@@ -20,7 +20,7 @@
 #            K  a million waiting messages without keys, with 1,000 keys, and with a million: memory and rate
 #            L  120 messages/s over 6 queues, each confirmed and acknowledged: the processor time for one
 #            M  300 and 3,000 messages/s over 50 quorum queues: the processor time for one
-#            P  1 worker with prefetch 1 beside a publisher that floods its queue
+#            P  1 worker with prefetch 1 beside a publisher that floods its queue, and beside four
 #            R  the bytes between the nodes, for 100 consumers: of a stream, of a fanout's queues, and with MQTT
 #            S  as a and b, over STOMP with receipts
 #            T  the stream protocol: publishing with 10,000 unconfirmed, following, and replaying 10 million messages

@@ -212,6 +212,7 @@ WORKLOADS = [
     ("M", "steady300", "300 messages/s over 50 queues", [BROKER_CPU, latency("deliver", "p99")]),
     ("M", "steady3000", "3,000 messages/s over 50 queues", [BROKER_CPU, latency("deliver", "p99")]),
     ("P", "flooded", "1 worker with prefetch 1 beside a flood of 1 KiB", [CONSUMED, PUBLISHED]),
+    ("P", "floodedby4", "1 worker with prefetch 1 beside four such floods", [CONSUMED, PUBLISHED]),
     ("R", "readersnet", "100 readers on all nodes follow a stream, 1 kB", [CROSSED]),
     ("R", "devicesnet", "100 clean MQTT sessions on all nodes, 1 kB", [CROSSED]),
     ("R", "sessionsnet", "100 persistent MQTT sessions on all nodes, 1 kB", [CROSSED]),

@@ -110,10 +110,11 @@ steady() {
   done
 }
 
-# One worker beside a publisher that floods its queue.
+# One worker beside a publisher that floods its queue, and beside four, which take all the processor time that they get.
 flooded() {
   local ACKS=(--prefetch 1 --ack-every 1)
   timed flooded --size 1024 --confirm 1000 "$@"
+  timed floodedby4 --size 1024 --confirm 1000 --publishers 4 "$@"
 }
 
 # crossing NAME SIZE OPTION...: messages of SIZE bytes for consumers on all nodes. Records the bytes between the nodes.

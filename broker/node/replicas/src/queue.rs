@@ -36,6 +36,7 @@ mod timer;
 pub mod transient;
 mod unreachable;
 mod utilisation;
+mod workers_first;
 
 pub use affinity::LeaderAffinity;
 pub use driver::Driver;

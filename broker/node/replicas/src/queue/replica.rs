@@ -57,6 +57,7 @@ use super::schedule::earliest;
 use super::tail::LiveTail;
 use super::unreachable::UnreachableNodes;
 use super::utilisation::Utilisation;
+use super::workers_first::WorkerActivity;
 use super::{Deadline, Driver, NextWake};
 
 mod backup;
@@ -104,6 +105,7 @@ pub struct QueueReplica {
     /// The version of the settings that this leader has last proposed.
     proposed_settings_version: u64,
     next_proposal: NextProposal,
+    worker_activity: WorkerActivity,
     /// A copy of the machine that runs ahead of the commit, if the driver keeps one.
     preview_machine: Option<Box<PreviewMachine>>,
     /// Whether a leader transfer is about to begin.

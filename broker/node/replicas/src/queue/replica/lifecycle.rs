@@ -234,6 +234,7 @@ impl QueueReplica {
             term: 0,
             proposed_settings_version: 0,
             next_proposal: Default::default(),
+            worker_activity: Default::default(),
             preview_machine: None,
             is_transfer_imminent: false,
             read_answers: Default::default(),

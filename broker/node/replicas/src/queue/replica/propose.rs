@@ -271,7 +271,11 @@ impl QueueReplica {
         let machine = self.shell.core().machine();
         let next_entry =
             machine.next_entry_limits(time_ms, &|| self.pending_batches.reads_ready_messages());
-        let bytes_max = next_entry.bytes_max;
+        let bytes_max = self.worker_activity.entry_bytes_max(
+            next_entry.bytes_max,
+            machine.backlog_len(),
+            now_ms,
+        );
         if next_entry.allowed_commands != AllowedCommands::All {
             // The machine has overdue work to do first, one entry at a time.
             if self.shell.core().unapplied_entry_count() == 0 && !self.next_proposal.has_batches() {
@@ -381,8 +385,12 @@ impl QueueReplica {
         }
 
         let proposals = &mut self.next_proposal;
-        if !batches.iter().all(|batch| is_settlement_only(batch)) {
-            proposals.is_commit_awaited = true;
+        for batch in &batches {
+            if is_settlement_only(batch) {
+                self.worker_activity.record_settlement(now_ms);
+            } else {
+                proposals.is_commit_awaited = true;
+            }
         }
         if !batches.iter().all(|batch| is_ack_only(batch)) {
             proposals.has_non_ack_commands = true;

@@ -700,7 +700,15 @@ def cases(ctl):
             prints_figures=True,
         )
 
-    for subject in ("order", "fairness", "deduplication", "poison", "rates", "failover"):
+    for subject in (
+        "order",
+        "fairness",
+        "deduplication",
+        "poison",
+        "rates",
+        "diagnosis",
+        "failover",
+    ):
         yield workers("celery", subject)
         yield workers("spring", subject, variables=spring)
     yield workers("spring", "parking", variables=spring)

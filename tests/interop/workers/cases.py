@@ -492,6 +492,49 @@ def key_rate_with_a_killed_node(trial):
     return limit_each_key(trial, lambda _: trial.kill_leader())
 
 
+# The diagnosis
+
+
+def complaints(trial):
+    """The warnings and problems that the diagnosis has for the queue now."""
+    findings = api("GET", "/warren/queues/%s/%s/findings" % (VHOST, trial.queue))
+    return [row for row in findings if row["severity"] != "info"]
+
+
+def diagnosis_of_healthy_and_hung_workers(trial):
+    """complaints while two healthy workers do 80 jobs of a second each"""
+    trial.declare({"x-queue-type": "quorum"}, CLASSIC)
+    for node in 0, 2:
+        trial.start_worker(node)
+    trial.until_count("consumers", 2)
+    jobs = [Job("healthy", step, gate=str(step)) for step in range(80)]
+    for job in jobs[::7]:
+        job.fails_once = True
+    trial.send(jobs)
+
+    # The pause is the jobs' work. Together they take longer than the 30 s for which the diagnosis lets any worker
+    # hold a message, and a worker with a large prefetch limit holds its last one for all that time.
+    heard = []
+    for job in jobs:
+        time.sleep(0.5)
+        trial.open_gate(job.gate)
+        heard += complaints(trial)
+    trial.until_done(jobs)
+    equal(heard, [], "complaints about healthy workers")
+
+    later_jobs = [Job("later", step) for step in range(40)]
+    later_jobs[0].gate = "hung"
+    trial.send(later_jobs)
+    trial.until(
+        "the diagnosis advises to close the hung worker's connection",
+        lambda: any("close_connection" in row["advice"] for row in complaints(trial)),
+    )
+    trial.open_gate("hung")
+    trial.until_done(later_jobs)
+    trial.until("the diagnosis has no complaint", lambda: not complaints(trial))
+    return len(heard)
+
+
 SUBJECTS = {
     "order": [order_with_a_slow_job, order_with_retries, order_with_scaling_and_a_crash],
     "fairness": [fairness_with_a_crash_and_scaling, fairness_with_a_slow_job],
@@ -504,6 +547,7 @@ SUBJECTS = {
     "poison": [poison],
     "countdowns": [countdowns_with_crashes, countdowns_with_orderly_restarts],
     "rates": [rate_with_scaling_and_retries, key_rate_with_a_crash],
+    "diagnosis": [diagnosis_of_healthy_and_hung_workers],
     "failover": [
         order_with_a_killed_node,
         fairness_with_a_killed_node,

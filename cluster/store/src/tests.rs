@@ -968,7 +968,7 @@ fn a_corrupt_file_is_named() {
 #[test]
 fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
     let directory = Directory::new();
-    let entries: Vec<_> = (1..=3).map(|index| entry(index, 1, 2_000)).collect();
+    let entries: Vec<_> = (1..=3).map(|index| entry(index, 1, 5_000)).collect();
     let append = Write::Append {
         group: GroupId(1),
         log_generation: 1,
@@ -993,7 +993,7 @@ fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
         let bytes = std::fs::read(&path).expect("a readable file");
         std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
     };
-    damage(&directory, ".blob", |bytes| bytes.truncate(5_000));
+    damage(&directory, ".blob", |bytes| bytes.truncate(12_500));
     let read = directory
         .open()
         .map(|store| (store.entry(GroupId(1), 1, 2), store.entry(GroupId(1), 1, 3)));

@@ -207,9 +207,13 @@ pub(crate) fn vhost_deleted(end: End, vhost: &str) {
     assert!(is_down || closed.text == text("deleted"), "{}", closed.text);
 }
 
-/// Upper bound of the elapsed time, allowing for brokers truncating timestamps to milliseconds.
+/// The most time that can have passed on a broker's clock. A broker truncates times to milliseconds,
+/// and Warren slews its clock towards the wall clock by up to a hundredth, in steps of 1 ms.
 pub(crate) fn since(began: Instant) -> Duration {
-    began.elapsed() + Duration::from_millis(1)
+    let elapsed = began.elapsed();
+    let truncation = Duration::from_millis(1);
+    let slew = elapsed / 100 + Duration::from_millis(1);
+    elapsed + truncation + slew
 }
 
 pub(crate) fn in_queue(queue: &str) -> String {

@@ -9,7 +9,9 @@
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use warren_model::amqp10::filter::FilterExpressions;
-use warren_model::amqp10::message::{Attempt, Incoming, Sections, merge_annotations, put_head};
+use warren_model::amqp10::message::{
+    DeliveryAttempt, IncomingMessage, Sections, merge_annotations, put_leading_sections,
+};
 use warren_model::amqp10::{Value, Writer, address, convert};
 use warren_model::message::Message;
 use warren_model::types::{Table, peek_properties};
@@ -33,8 +35,8 @@ fuzz_target!(|data: &[u8]| {
     message(&bytes);
     filters(data);
     if let Ok(text) = str::from_utf8(data) {
-        address::target(text);
-        let sql = Writer::collect(|out| out.put(text));
+        address::parse_target(text);
+        let sql = Writer::write_to_new_buffer(|out| out.put(text));
         filters(&[b"\0\xa3\x0famqp:sql-filter", &sql[..]].concat());
     }
     if peek_properties(&bytes).is_ok() {
@@ -47,7 +49,7 @@ fn performative(mut body: &[u8]) {
     match Performative::decode(&mut body) {
         Ok(Performative::Unknown) | Err(_) => {}
         Ok(known) => {
-            let encoded = Writer::collect(|out| known.write(out));
+            let encoded = Writer::write_to_new_buffer(|out| known.write(out));
             Performative::decode(&mut &encoded[..])
                 .expect("an encoded performative is well-formed");
         }
@@ -58,20 +60,21 @@ fn value(data: &[u8]) {
     let value = Value::from_trusted(data);
     let table = convert::to_table(value);
     assert_eq!(Table::decode(&table.to_bytes()).as_ref(), Ok(&table));
-    let map = Writer::collect(|out| convert::put_table(out, &table));
+    let map = Writer::write_to_new_buffer(|out| convert::put_table(out, &table));
     Value::from_trusted(&map)
-        .check()
+        .validate_and_count_elements()
         .expect("a converted table is well-formed");
     assert_eq!(
-        Value::from_trusted(&Writer::collect(|out| out.put(value))).check(),
-        value.check()
+        Value::from_trusted(&Writer::write_to_new_buffer(|out| out.put(value)))
+            .validate_and_count_elements(),
+        value.validate_and_count_elements()
     );
     let merged = merge_annotations(&[], data);
     assert_eq!(merge_annotations(&merged, data), merged);
 }
 
 fn message(bytes: &Bytes) {
-    let Ok(incoming) = Incoming::read(bytes) else {
+    let Ok(incoming) = IncomingMessage::read(bytes) else {
         return;
     };
     let sent = incoming.sections;
@@ -100,7 +103,7 @@ fn deliver(format: Format, properties: &[u8], body: Bytes) -> BytesMut {
     peek_properties(&message.encoded_properties(None).to_vec().into())
         .expect("properties are well-formed");
     let mut delivered = BytesMut::new();
-    let rest_len = put_head(&mut delivered, &message, Attempt::default());
+    let rest_len = put_leading_sections(&mut delivered, &message, DeliveryAttempt::default());
     delivered.extend_from_slice(&payload[payload.len() - rest_len..]);
     delivered
 }

@@ -11,7 +11,7 @@ use libfuzzer_sys::fuzz_target;
 use warren_codec::amqp091::content::{Header, put_content};
 use warren_codec::amqp091::frame::{self, Kind};
 use warren_codec::amqp091::method::{Method, put_method};
-use warren_codec::amqp091::reply_code::Fault;
+use warren_codec::amqp091::reply_code::Exception;
 use warren_model::types::properties::{Properties, peek_properties, with_headers};
 use warren_model::types::table::Table;
 
@@ -35,8 +35,8 @@ fuzz_target!(|data: &[u8]| {
             }
             Ok(None) => break,
             Err(error) => {
-                let fault = Fault::from(error);
-                assert!(fault.code.is_hard() && fault.reply_text().len() <= 255);
+                let exception = Exception::from(error);
+                assert!(exception.code.is_hard() && exception.reply_text().len() <= 255);
                 break;
             }
         }
@@ -58,7 +58,7 @@ fn check_method(payload: &Bytes) {
                 .expect("all of it");
             assert_eq!(Method::decode(&frame.payload), Ok(method));
         }
-        Err(error) => assert!(Fault::from(error).code.is_hard()),
+        Err(error) => assert!(Exception::from(error).code.is_hard()),
     }
 }
 

@@ -7,8 +7,8 @@
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use warren_model::amqp10::message::Sections;
-use warren_model::message::content::Content;
-use warren_model::mqtt::message::{Incoming, Outgoing};
+use warren_model::message::content::DeliveryContent;
+use warren_model::mqtt::message::{MessageForSubscriber, PublishAttributes};
 use warren_model::mqtt::topic::Mapping;
 use warren_model::types::peek_properties;
 use warren_proto::record;
@@ -45,20 +45,20 @@ fn deliver(publish: &Publish) {
         ..
     } = publish;
     for mapping in [Mapping::Plain, Mapping::Sparkplug, Mapping::Exact] {
-        let (Some(key), mut back) = (mapping.routing_key(topic), String::new()) else {
+        let (Some(key), mut back) = (mapping.to_routing_key(topic), String::new()) else {
             continue;
         };
-        mapping.topic(&key, &mut back);
+        mapping.write_topic(&key, &mut back);
         assert!(mapping != Mapping::Exact || back == *topic);
     }
-    let head = Incoming {
+    let head = PublishAttributes {
         qos: *qos,
         retain: *retain,
         client_id: "c",
-        received_ms: 1,
+        received_at_ms: 1,
         properties,
     }
-    .head("e", Mapping::Plain);
+    .to_message_head("e", Mapping::Plain);
     let format = head.format;
     let body = &[payload.clone()][..];
     let mut stored = BytesMut::new();
@@ -70,16 +70,16 @@ fn deliver(publish: &Publish) {
     }
     .encode(&mut stored);
     let stored = stored.freeze();
-    let content = Content::read(&stored, None).expect("a stored message is well-formed");
-    let outgoing = Outgoing::from_content(&content, Mapping::Plain, |_| 1);
+    let content = DeliveryContent::read(&stored, None).expect("a stored message is well-formed");
+    let outgoing = MessageForSubscriber::from_content(&content, Mapping::Plain, |_| 1);
     assert_eq!(
-        (&outgoing.forwarded, &outgoing.payload),
+        (&outgoing.forwarded_properties, &outgoing.payload),
         (&properties.forwarded, payload)
     );
-    peek_properties(&content.properties().to_vec().into())
+    peek_properties(&content.encoded_properties().to_vec().into())
         .expect("converted properties are well-formed");
     let mut sections = BytesMut::new();
-    let rest = content.sections(&mut sections);
+    let rest = content.encode_sections(&mut sections);
     sections.extend_from_slice(&rest);
     Sections::read(&sections).expect("a converted message is well-formed");
 }

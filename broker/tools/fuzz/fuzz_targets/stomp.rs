@@ -6,7 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 
-use warren_stomp::codec::{Decoder, Error, Frame, Head};
+use warren_stomp::codec::{Decoder, Error, Frame, FrameHead};
 
 const CACHE_SIZE_MAX: usize = 2_000;
 
@@ -15,13 +15,13 @@ fuzz_target!(|data: &[u8]| {
     let (cut, cut_error) = decode(data, 1 + data.len() % 7);
     assert!(frames.iter().map(contents).eq(cut.iter().map(contents)) && error == cut_error);
     for mut frame in frames {
-        let mut head = Head::new("MESSAGE");
+        let mut head = FrameHead::new("MESSAGE");
         let mut encoded = BytesMut::new();
         contents(&frame)
             .0
             .into_iter()
-            .for_each(|(name, value)| head.add(name, value));
-        head.put(frame.body.clone(), &mut encoded, |_, _| {});
+            .for_each(|(name, value)| head.add_header(name, value));
+        head.write_frame(frame.body.clone(), &mut encoded, |_, _| {});
         match Decoder::default().decode(&mut encoded, usize::MAX) {
             // Its content-length may be one header too many.
             Err(Error::TooManyHeaders) => {}

@@ -7,8 +7,8 @@
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use warren_model::message::bundle::{self, Builder};
-use warren_model::message::content::Content;
-use warren_proto::record::{Publish, Stored};
+use warren_model::message::content::DeliveryContent;
+use warren_proto::record::{Publish, StoredMessage};
 
 use warren_stream::codec::Frame;
 
@@ -22,12 +22,12 @@ fuzz_target!(|data: &[u8]| {
     let entries = Vec::from_iter(
         entries
             .map(|(_, entry)| entry)
-            .filter(|entry| entry.check(DECOMPRESSED_BYTES_MAX).is_ok()),
+            .filter(|entry| entry.validate(DECOMPRESSED_BYTES_MAX).is_ok()),
     );
     let mut builder = Builder::default();
     let mut payload = BytesMut::new();
     entries.iter().for_each(|entry| builder.push(entry));
-    let messages = builder.messages;
+    let messages = builder.message_count;
     let (head, body) = builder.finish();
     Publish {
         format: head.format,
@@ -36,11 +36,14 @@ fuzz_target!(|data: &[u8]| {
         ..Publish::default()
     }
     .encode(&mut payload);
-    assert!(bundle::entries(&Stored::decode(&payload).expect("it was just encoded")).eq(entries));
-    for message in bundle::messages(payload.freeze(), 0, usize::MAX) {
-        let content = Content::read(&message.payload, None).expect("it is a publish payload");
-        assert!(message.nth < messages && content.decoded_properties().is_some());
+    assert!(
+        bundle::entries(&StoredMessage::decode(&payload).expect("it was just encoded")).eq(entries)
+    );
+    for message in bundle::unbundle_messages(payload.freeze(), 0, usize::MAX) {
+        let content =
+            DeliveryContent::read(&message.payload, None).expect("it is a publish payload");
+        assert!(message.index_in_bundle < messages && content.decoded_properties().is_some());
         content.body();
-        content.sections(&mut BytesMut::new());
+        content.encode_sections(&mut BytesMut::new());
     }
 });

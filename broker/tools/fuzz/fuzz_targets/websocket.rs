@@ -11,18 +11,18 @@ use warren_net::connection::websocket::frame;
 const CONTROL_LEN_MAX: usize = 131;
 
 fuzz_target!(|data: &[u8]| {
-    for takes_text in [false, true] {
+    for accepts_text in [false, true] {
         let read = |step| {
-            let mut reader = frame::Reader::default();
+            let mut reader = frame::FrameReader::default();
             let mut input = BytesMut::new();
             let result = data
                 .chunks(step)
-                .try_for_each(|part| reader.read(part, takes_text, &mut input));
-            assert!(reader.held.len() <= CONTROL_LEN_MAX && input.len() <= data.len());
+                .try_for_each(|part| reader.read(part, accepts_text, &mut input));
+            assert!(reader.partial_frame.len() <= CONTROL_LEN_MAX && input.len() <= data.len());
             (
                 result,
                 input,
-                reader.ping,
+                reader.unanswered_ping,
                 reader.has_received_pong,
                 reader.is_closed,
             )

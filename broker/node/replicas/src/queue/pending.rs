@@ -190,22 +190,31 @@ impl PendingBatches {
         entry
     }
 
-    /// Removes and returns the batches for the next entry: at most `bytes_max` bytes, but at least
-    /// one batch unless all are throttled publishes. `throttled_at_ms` is the current time if
-    /// publishes are to be throttled, and otherwise `None`.
+    /// Removes and returns the batches for the next entry: first the urgent ones and then the bulk,
+    /// up to `bytes_max` bytes in all. The first batch of each kind may exceed that limit.
+    /// Otherwise a large message would wait for as long as consumers keep settling.
+    ///
+    /// `throttled_at_ms` is the current time if publishes are to be throttled, or else `None`.
+    /// The result is empty only if nothing waits but throttled publishes.
     pub(super) fn take_for_entry(
         &mut self,
         bytes_max: usize,
         throttled_at_ms: Option<u64>,
     ) -> Vec<Bytes> {
         let mut entry = self.take_urgent(bytes_max);
-        let mut bytes: usize = entry.iter().map(Bytes::len).sum();
         self.update_excess_publishes(throttled_at_ms);
+        if !self.urgent_batches.is_empty() {
+            // The entry is full, and a publish must not pass an urgent batch of its own session.
+            return entry;
+        }
+        let urgent_bytes: usize = entry.iter().map(Bytes::len).sum();
+        let bulk_bytes_max = bytes_max.saturating_sub(urgent_bytes);
+        let mut bulk_bytes = 0;
 
         // The throttle holds the batches before this position.
         let mut position = 0;
         while let Some(next) = self.bulk_batches.get(position)
-            && fits_in_entry(&next.batch, bytes, bytes_max)
+            && fits_in_entry(&next.batch, bulk_bytes, bulk_bytes_max)
         {
             if !next.is_exempt_from_throttle
                 && self.excess_publish_count >= THROTTLED_PUBLISHES_PER_MS
@@ -220,7 +229,7 @@ impl PendingBatches {
             if throttled_at_ms.is_some() && !next.is_exempt_from_throttle {
                 self.excess_publish_count += u64::from(next.publish_count);
             }
-            bytes += next.batch.len();
+            bulk_bytes += next.batch.len();
             self.total_bytes -= next.batch.len();
             entry.push(next.batch);
         }
@@ -252,9 +261,9 @@ impl PendingBatches {
     }
 }
 
-/// Whether `batch` may join an entry that has `entry_bytes` so far. The first batch always may.
-fn fits_in_entry(batch: &Bytes, entry_bytes: usize, bytes_max: usize) -> bool {
-    entry_bytes == 0 || entry_bytes + batch.len() <= bytes_max
+/// Whether `batch` may follow batches of `taken_bytes` into an entry. The first batch always may.
+fn fits_in_entry(batch: &Bytes, taken_bytes: usize, bytes_max: usize) -> bool {
+    taken_bytes == 0 || taken_bytes + batch.len() <= bytes_max
 }
 
 /// Whether a batch of system commands ends the session.

@@ -371,8 +371,8 @@ impl TransientQueue {
 
     /// Applies the waiting batches that the throttle admits now.
     fn apply_throttled_batches(&mut self, now_ms: u64) {
-        // A limit of 0 bytes takes one batch at a time, because any batch can add enough dead
-        // letters to start the throttle again.
+        // A limit of 0 bytes takes one batch of publishes at a time, because any batch can add
+        // enough dead letters to start the throttle again.
         let bytes_max = 0;
         loop {
             let throttled_ms = self
@@ -380,14 +380,15 @@ impl TransientQueue {
                 .base()
                 .must_throttle_publishes()
                 .then_some(now_ms);
-            let Some(batch) = self
+            let batches = self
                 .throttled_batches
-                .take_for_entry(bytes_max, throttled_ms)
-                .pop()
-            else {
+                .take_for_entry(bytes_max, throttled_ms);
+            if batches.is_empty() {
                 break;
-            };
-            self.apply_or_defer(batch, now_ms);
+            }
+            for batch in batches {
+                self.apply_or_defer(batch, now_ms);
+            }
         }
 
         if !self.throttled_batches.is_empty() {

@@ -70,6 +70,36 @@ fn a_session_that_publishes_keeps_its_order() {
 }
 
 #[test]
+fn a_message_larger_than_an_entry_does_not_wait_for_a_pause_in_the_settlements() {
+    let large = publish(1, 1);
+    let bytes_max = large.len() - 1;
+    let mut pending = PendingBatches::default();
+    pending.push(large.clone());
+    pending.push(publish(1, 2));
+    pending.push(settle(2, 1));
+
+    assert_eq!(
+        pending.take_for_entry(bytes_max, None),
+        [settle(2, 1), large]
+    );
+}
+
+#[test]
+fn a_publish_does_not_pass_a_settlement_of_its_session_that_did_not_fit() {
+    let bytes_max = settle(1, 1).len();
+    let mut pending = PendingBatches::default();
+    pending.push(settle(1, 1));
+    pending.push(settle(1, 2));
+    pending.push(publish(1, 3));
+
+    assert_eq!(pending.take_for_entry(bytes_max, None), [settle(1, 1)]);
+    assert_eq!(
+        pending.take_for_entry(bytes_max, None),
+        [settle(1, 2), publish(1, 3)]
+    );
+}
+
+#[test]
 fn commands_that_read_messages_wait_for_earlier_publishes() {
     let request = |command: &Command<'_>| {
         let mut batch = BatchWriter::new(session(2), 1);

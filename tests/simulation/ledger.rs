@@ -27,6 +27,9 @@ use super::checker::MessageId;
 use super::features::{DeadLetters, Deletion, Kind, QueuePlan, Settings, is_poison, queue_index};
 use super::rates::{CountedDeliveries, CountedDelivery};
 
+/// A TTL counts from the timestamp of the message's log entry. The leader may have opened that
+/// entry this long before the message arrived, for acknowledgements.
+const TTL_SHORTENING_MS_MAX: u64 = 10;
 /// The default delivery limit of a quorum queue.
 const DELIVERY_LIMIT: u64 = 20;
 /// The publisher in the ids of all retries, whichever worker publishes them.
@@ -521,7 +524,8 @@ impl Ledger {
         at_ms: u64,
     ) -> bool {
         let plan = &self.plans[stay.queue];
-        let has_passed = |ttl_ms: u64| message.published_ms + ttl_ms <= at_ms + self.clock_error_ms;
+        let latest_ms = at_ms + self.clock_error_ms + TTL_SHORTENING_MS_MAX;
+        let has_passed = |ttl_ms: u64| message.published_ms + ttl_ms <= latest_ms;
         let failures_max = stay.failures + self.histories[stay.queue].consumers;
         match reason {
             "rejected" => stay.is_rejected,

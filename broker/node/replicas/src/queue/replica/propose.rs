@@ -34,6 +34,9 @@ const PROPOSE_INTERVAL_MS: u64 = 2;
 /// deliveries before the commit. A longer time means more such deliveries, and so more messages
 /// that a leader's crash can mark as redelivered.
 const ACK_COLLECT_INTERVAL_MS: u64 = 10;
+/// How much older than a command the timestamp of its entry may be. A message's TTL counts from
+/// that timestamp, so it can end early by this much.
+const OPEN_ENTRY_AGE_MS_MAX: u64 = ACK_COLLECT_INTERVAL_MS;
 /// The most batches that are collected for one entry, so that a session has room for more while
 /// those are committed.
 const COLLECTED_BATCHES_MAX: usize = BATCHES_WHILE_RECEIVING_MAX / 3;
@@ -81,6 +84,14 @@ impl NextProposal {
     fn has_interval_elapsed(&self, interval_ms: u64, now_ms: u64) -> bool {
         now_ms.abs_diff(self.last_proposed_at_ms) >= interval_ms
     }
+
+    /// Seals the entry if its timestamp is too old for a command that arrives at the group's time
+    /// `time_ms`. That happens if the leader has stood still since the entry got its first batch.
+    fn seal_if_stale(&mut self, time_ms: u64) {
+        if time_ms > self.entry_timestamp_ms + OPEN_ENTRY_AGE_MS_MAX {
+            self.is_sealed = true;
+        }
+    }
 }
 
 impl QueueReplica {
@@ -107,6 +118,10 @@ impl QueueReplica {
         if self.has_unlogged_clock_lag(now_ms) {
             self.pending_batches
                 .push(encode_system_batch(&Command::Tick));
+        }
+        if self.next_proposal.has_batches() {
+            let time_ms = self.next_entry_timestamp_ms(now_ms);
+            self.next_proposal.seal_if_stale(time_ms);
         }
 
         while self.has_unproposed_commands() {
@@ -412,5 +427,24 @@ impl QueueReplica {
         if let Some(preview) = &mut self.preview_machine {
             preview.begin_entry(&meta, lone_tick.unwrap_or(&Bytes::new()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_takes_no_commands_that_are_much_younger_than_its_timestamp() {
+        let mut proposal = NextProposal {
+            entry_timestamp_ms: 5_000,
+            ..NextProposal::default()
+        };
+
+        proposal.seal_if_stale(5_010);
+        assert!(!proposal.is_sealed);
+
+        proposal.seal_if_stale(5_011);
+        assert!(proposal.is_sealed);
     }
 }

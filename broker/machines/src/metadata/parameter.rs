@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_model::name::VhostName;
-use warren_proto::GroupId;
+use warren_proto::{GroupId, version};
 
 use crate::auth::BridgeOwner;
 
@@ -84,6 +84,16 @@ pub struct ShovelCheckpoint {
     /// on another broker.
     #[serde(default, skip_serializing_if = "Landmarks::is_empty")]
     pub landmarks: Landmarks,
+}
+
+impl ShovelCheckpoint {
+    /// The part of this checkpoint that a cluster with this format version can store.
+    pub fn storable_in(mut self, format_version: u16) -> Self {
+        if format_version < version::STREAM_LANDMARKS {
+            self.landmarks = Landmarks::default();
+        }
+        self
+    }
 }
 
 /// The messages by which a shovel tells the remote stream that it has been reading from a stream

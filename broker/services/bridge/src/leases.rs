@@ -16,11 +16,10 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 use warren_machines::metadata::{
-    BridgeLease, Catalog, Change, Landmarks, LeaseOperation, NodeIncarnation, Parameter,
-    ShovelCheckpoint,
+    BridgeLease, Catalog, Change, LeaseOperation, NodeIncarnation, Parameter, ShovelCheckpoint,
 };
 use warren_proto::queue::LeaseHolder;
-use warren_proto::{GroupId, NodeId, version};
+use warren_proto::{GroupId, NodeId};
 
 use crate::definition::{self, Bridge, BridgeKind, LinkKind, SHOVEL_COMPONENT, ShovelEndpoint};
 use crate::forwarder::STOP_TIMEOUT_MS;
@@ -104,16 +103,9 @@ impl Assignment {
     }
 
     /// The metadata change that stores a shovel's progress. It has no effect if another node has
-    /// taken the lease by then, and leaves out what the cluster's `format_version` cannot store.
+    /// taken the lease by then. `checkpoint` must come from [`ShovelCheckpoint::storable_in`].
     /// `None` for a federation link, which keeps no checkpoint.
-    pub fn checkpoint_change(
-        &self,
-        mut checkpoint: ShovelCheckpoint,
-        format_version: u16,
-    ) -> Option<Change> {
-        if format_version < version::STREAM_LANDMARKS {
-            checkpoint.landmarks = Landmarks::default();
-        }
+    pub fn checkpoint_change(&self, checkpoint: ShovelCheckpoint) -> Option<Change> {
         self.parameter_change(Some(checkpoint), None)
     }
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use warren_codec::amqp091::ReplyCode;
 use warren_directory::contain::catch_future_panic;
+use warren_machines::metadata::ShovelCheckpoint;
 
 use crate::context::Context;
 use crate::definition::{Bridge, BridgeKind, LinkKind};
 use crate::end::Connector;
-use crate::forwarder::ResumeState;
 use crate::owner::OwnerAccessMonitor;
 use crate::port::{Error, Result};
 use crate::run::{CLOSE_TIMEOUT, RunningBridge};
@@ -24,6 +24,9 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a retry to which `reconnect-delay` does not apply: storing a checkpoint again,
 /// or reconnecting after a broker has closed the connection for a shutdown.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How often a shovel looks whether the feature flag has been enabled, while a part of its
+/// checkpoint cannot be stored without that flag.
+const FEATURE_FLAG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RunningBridge {
     /// Runs the bridge until it is stopped or has done its work, and stores its checkpoints.
@@ -37,14 +40,13 @@ impl RunningBridge {
             self.run_with_reconnects().await;
 
             // The last checkpoint should be stored, but a stopped bridge does not wait long for it.
-            let last_checkpoint = self.resume_state.borrow().checkpoint;
             let mut recorded = self.stored_checkpoint.subscribe();
             let stop_timeout = async {
                 self.wait_for_stop().await;
                 sleep(CLOSE_TIMEOUT).await;
             };
             tokio::select! {
-                _ = recorded.wait_for(|recorded| *recorded == last_checkpoint) => {}
+                _ = recorded.wait_for(|recorded| *recorded == self.storable_checkpoint()) => {}
                 () = stop_timeout => {}
             }
         };
@@ -56,27 +58,37 @@ impl RunningBridge {
 
     /// Stores each new checkpoint in the metadata, and retries if that fails.
     async fn store_checkpoints(&self) {
-        let mut memory_rx = self.resume_state.subscribe();
-        let is_new = |memory: &ResumeState| memory.checkpoint != *self.stored_checkpoint.borrow();
+        let mut resume_state = self.resume_state.subscribe();
         loop {
-            let checkpoint = match memory_rx.wait_for(is_new).await {
-                Ok(memory) => memory.checkpoint,
-                Err(_) => return,
-            };
-
-            let format_version = self.context.catalog().format_version();
-            if let Some(change) = self
-                .assignment
-                .checkpoint_change(checkpoint, format_version)
-            {
-                let result = self.context.shared.metadata.submit(change).await;
-                if result.is_err() {
-                    sleep(RETRY_PAUSE).await;
-                    continue;
-                }
+            let complete = resume_state.borrow_and_update().checkpoint;
+            let storable = self.storable_checkpoint();
+            let stored = *self.stored_checkpoint.borrow();
+            if storable != stored {
+                self.store_checkpoint_or_pause(storable).await;
+            } else if storable != complete {
+                // An idle shovel makes no new checkpoint, but must store the rest of this one.
+                let _ = timeout(FEATURE_FLAG_POLL_INTERVAL, resume_state.changed()).await;
+            } else if resume_state.changed().await.is_err() {
+                return;
             }
-            self.stored_checkpoint.send_replace(checkpoint);
         }
+    }
+
+    /// The part of the current checkpoint that the cluster's format version can store.
+    fn storable_checkpoint(&self) -> ShovelCheckpoint {
+        let checkpoint = self.resume_state.borrow().checkpoint;
+        checkpoint.storable_in(self.context.catalog().format_version())
+    }
+
+    /// Stores a checkpoint in the metadata. If that fails, waits for [`RETRY_PAUSE`].
+    async fn store_checkpoint_or_pause(&self, checkpoint: ShovelCheckpoint) {
+        if let Some(change) = self.assignment.checkpoint_change(checkpoint)
+            && self.context.shared.metadata.submit(change).await.is_err()
+        {
+            sleep(RETRY_PAUSE).await;
+            return;
+        }
+        self.stored_checkpoint.send_replace(checkpoint);
     }
 
     /// Connects the bridge and moves messages, and reconnects after each failure, until the bridge

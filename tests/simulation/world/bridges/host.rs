@@ -260,14 +260,15 @@ impl Run {
                 Err(oneshot::error::TryRecvError::Closed) => {}
             }
         }
-        if self.recording.is_none() && self.memory.checkpoint != self.recorded {
-            let version = world.catalog_of(node).format_version();
+        let version = world.catalog_of(node).format_version();
+        let checkpoint = self.memory.checkpoint.storable_in(version);
+        if self.recording.is_none() && checkpoint != self.recorded {
             let change = self
                 .assignment
-                .checkpoint_change(self.memory.checkpoint, version)
+                .checkpoint_change(checkpoint)
                 .expect("only shovels have checkpoints");
             self.recording = Some((
-                self.memory.checkpoint,
+                checkpoint,
                 process(world, node).client.submit_with_receiver(change),
             ));
             world.after_step(node, Ok(()));

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use warren_machines::metadata::Change;
 use warren_model::types::Table;
-use warren_proto::NodeId;
+use warren_proto::{NodeId, version};
 
 use super::{Bridging, Kind, Life, SOURCE, Setup, TARGET};
 use crate::checker::Violation;
@@ -70,6 +70,13 @@ impl Bridging<'_> {
     fn replace_stream(&mut self, numbers: &[u8]) -> Result<(), Violation> {
         self.until("the faults are over", |run| {
             run.awake().count() == 3 && run.world.is_whole()
+        })?;
+        // Faults can delay the feature flag, without which a checkpoint has no landmarks.
+        self.until("the feature flag is enabled", |run| {
+            let mut nodes = run.hosts.keys();
+            nodes.all(|node| {
+                run.world.catalog_of(*node).format_version() >= version::STREAM_LANDMARKS
+            })
         })?;
         self.set_retiring(true);
         self.until("the shovel has stopped", |run| {

@@ -24,9 +24,6 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a retry to which `reconnect-delay` does not apply: storing a checkpoint again,
 /// or reconnecting after a broker has closed the connection for a shutdown.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How often a shovel looks whether the feature flag has been enabled, while a part of its
-/// checkpoint cannot be stored without that flag.
-const FEATURE_FLAG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RunningBridge {
     /// Runs the bridge until it is stopped or has done its work, and stores its checkpoints.
@@ -66,8 +63,9 @@ impl RunningBridge {
             if storable != stored {
                 self.store_checkpoint_or_pause(storable).await;
             } else if storable != complete {
-                // An idle shovel makes no new checkpoint, but must store the rest of this one.
-                let _ = timeout(FEATURE_FLAG_POLL_INTERVAL, resume_state.changed()).await;
+                // The rest of the checkpoint needs the feature flag. Look for the flag again soon,
+                // because an idle shovel makes no new checkpoint.
+                let _ = timeout(RETRY_PAUSE, resume_state.changed()).await;
             } else if resume_state.changed().await.is_err() {
                 return;
             }

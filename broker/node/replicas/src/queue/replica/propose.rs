@@ -32,11 +32,9 @@ const UNPACED_ENTRIES_MAX: u64 = 2;
 const PROPOSE_INTERVAL_MS: u64 = 2;
 /// How long the leader collects acknowledgements for one entry while it sends the resulting
 /// deliveries before the commit. A longer time means more such deliveries, and so more messages
-/// that a leader's crash can mark as redelivered.
+/// that a leader's crash can mark as redelivered. A publish that joins the entry gets the entry's
+/// timestamp, so the message's TTL can end early by this much.
 const ACK_COLLECT_INTERVAL_MS: u64 = 10;
-/// How much older than a command the timestamp of its entry may be. A message's TTL counts from
-/// that timestamp, so it can end early by this much.
-const OPEN_ENTRY_AGE_MS_MAX: u64 = ACK_COLLECT_INTERVAL_MS;
 /// The most batches that are collected for one entry, so that a session has room for more while
 /// those are committed.
 const COLLECTED_BATCHES_MAX: usize = BATCHES_WHILE_RECEIVING_MAX / 3;
@@ -88,7 +86,7 @@ impl NextProposal {
     /// Seals the entry if its timestamp is too old for a command that arrives at the group's time
     /// `time_ms`. That happens if the leader has stood still since the entry got its first batch.
     fn seal_if_stale(&mut self, time_ms: u64) {
-        if time_ms > self.entry_timestamp_ms + OPEN_ENTRY_AGE_MS_MAX {
+        if time_ms > self.entry_timestamp_ms + ACK_COLLECT_INTERVAL_MS {
             self.is_sealed = true;
         }
     }

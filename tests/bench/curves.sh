@@ -53,6 +53,16 @@ point() {
     --warmup "$warmup" "${ACKS[@]}" "${durable[@]}" "$@"
 }
 
+# declare_on_each_node PREFIX COUNT: declares COUNT more durable queues through each node. A node has a replica of every
+# queue that is declared through it, so one node would be overloaded if it declared them all.
+declare_on_each_node() {
+  local node
+  for node in $(seq "$nodes"); do
+    "$PERF" --uri "amqp://guest:guest@127.0.0.1:$(($(base_of "$broker") + node - 1))" --quiet --persistent --messages 1 \
+      --queue-prefix "$1" --queues $(($2 * node)) >/dev/null || die "Could not declare queues through node $node"
+  done
+}
+
 measure() {
   local value
   local ACKS=("${ACKS[@]}")
@@ -107,6 +117,7 @@ for broker in "${brokers[@]}"; do
     for nodes in 3 6 9; do
       say "== starting $broker, $nodes nodes with a share of a core each"
       WARREN_CLUSTER_QUEUE_LEADER_LOCATOR=balanced start "$broker"
+      declare_on_each_node "curve-scale-$nodes" 4
       mapfile -t pids < <(pids_of "$broker")
       limit_processors 15 "${pids[@]}"
       busy=$((4 * nodes))

@@ -11,7 +11,7 @@ matplotlib.use("svg")
 import matplotlib.pyplot as plt  # noqa: E402 # the backend must be selected first
 
 from curves import plain  # noqa: E402
-from report import cell, number  # noqa: E402
+from report import cell, number, summary  # noqa: E402
 
 OUT, TOP = Path(sys.argv[1]), Path(__file__).resolve().parents[2]
 BROKERS = {
@@ -244,10 +244,27 @@ def failover(results):
     )
 
 
-def scale(runs):
-    rates = {int(nodes): run["consumed"]["per_s"] for nodes, run in runs.items()}
+def traffic(rows):
+    lines = [
+        [row["what"], number(row["warren"]["median"]), number(row["rabbitmq"]["median"])]
+        for row in rows
+        if row["workload"] == "R"
+    ]
+    return table(["workload", "Warren", "RabbitMQ"], lines)
+
+
+def scale():
+    runs_by_nodes = {}
+    for path in OUT.glob("scale*/curves.json"):
+        for nodes, run in json.loads(path.read_text())["curves"]["scale"]["warren"].items():
+            runs_by_nodes.setdefault(int(nodes), []).append(run)
+    rates = {
+        nodes: summary(runs, lambda run: run["consumed"]["per_s"])
+        for nodes, runs in runs_by_nodes.items()
+    }
+    smallest_cluster_rate = rates[min(rates)]["median"]
     rows = [
-        [str(nodes), number(rate), ratio(rate / rates[min(rates)])]
+        [str(nodes), cell(rate), ratio(rate["median"] / smallest_cluster_rate)]
         for nodes, rate in sorted(rates.items())
     ]
     return table(["nodes", "messages/s", "against three nodes"], rows)
@@ -263,7 +280,7 @@ def main():
         result("slow/compare.json"),
         result("failover/survival.json")["results"],
     )
-    cloud = result("cloud/compare.json")
+    cloud, crossing = result("cloud/compare.json"), result("crossing/compare.json")
     facts, rows, slow_rows = quick["facts"], shown(quick["rows"]), shown(slow["rows"])
     machine = (
         f"{facts['cores']} cores of an {facts['cpu']}"
@@ -281,9 +298,14 @@ def main():
         quick=comparison(rows),
         slow=comparison(slow_rows),
         cloud=comparison(shown(cloud["rows"])),
-        scale=scale(result("scale/curves.json")["curves"]["scale"]["warren"]),
+        crossing=traffic(crossing["rows"]),
+        scale=scale(),
         losses=losses(
-            {"": quick["rows"], "; slow disk": slow["rows"], "; cloud's volumes": cloud["rows"]}
+            {
+                "": quick["rows"] + crossing["rows"],
+                "; slow disk": slow["rows"],
+                "; cloud's volumes": cloud["rows"],
+            }
         ),
         latency=latency(result("load/curves.json")["curves"]["load"]),
         failover=failover(survival["failover"]),

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures the shipped build beside RabbitMQ, and writes the guide's page of measurements, its charts and the README's rows.
 #   page.sh [DIR]
-# It takes about 40 minutes on 2 cores, needs root and version 1 of control groups, and needs the machine for itself.
+# It takes about 45 minutes on 2 cores, needs root and version 1 of control groups, and needs the machine for itself.
 # DIR (a new one in WARREN_BENCH_DIR) keeps each run's result. Parts that are complete there are not measured again, so a
 # run that was interrupted can go on. The environment: see brokers.sh.
 set -euo pipefail
@@ -29,10 +29,11 @@ part() {
   touch "$out/$1/complete"
 }
 
-part quick compare.sh --seconds 3 --warmup 1 --workloads abcfgilmnstuwyMPR
+part quick compare.sh --seconds 3 --warmup 1 --workloads abcfgilmnstuwyMP
 part slow compare.sh --seconds 3 --warmup 1 --workloads bclny --sync-ms 5
 part cloud compare.sh --seconds 3 --warmup 1 --workloads bcstM --sync-ms 1 --volumes
-part scale curves.sh --curves scale --only warren --seconds 10 --warmup 4
+part crossing compare.sh --rounds 1 --workloads R
+for round in 1 2 3; do part "scale$round" curves.sh --curves scale --only warren --seconds 10 --warmup 4; done
 part load curves.sh --curves load
 part failover survival.sh --measures failover,freeze --rounds 3
 part mqtt mqtt.sh --sync-ms 0 --workloads bdef

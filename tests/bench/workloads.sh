@@ -123,7 +123,7 @@ crossing() {
   shift 2
   mapfile -t pids < <(pids_of "$broker")
   before=$(python3 -B "$TOP/tests/bench/between_nodes.py" "${pids[@]}")
-  run "$name" --size "$size" --messages "$((CROSSING_BYTES / size))" --queue-prefix "bench-$round-$name" --delete "$@"
+  run "$name" --size "$size" --messages "$((CROSSING_BYTES / size))" --queue-prefix "bench-$round-$name" "$@"
   after=$(python3 -B "$TOP/tests/bench/between_nodes.py" "${pids[@]}")
   [ ! -e "$result.json" ] ||
     echo "{\"published\": $CROSSING_BYTES, \"crossed\": $((after - before))}" >"${result}net.json"
@@ -218,10 +218,14 @@ measure() {
   if wants M && [ "$broker" != classic ]; then steady --queue-type quorum; fi
   ! wants P || flooded "${durable[@]}"
   if wants R && [ "$broker" != classic ]; then
+    # RabbitMQ refuses a reader until its node has a replica of the new stream.
+    run fill --messages 1 --size 1000 --publish-only --queue-type stream --queue-prefix "bench-$round-readers"
+    sleep "$SETTLE_S"
+    # The stream is not deleted: RabbitMQ would close its connections between the nodes, and their counts would be lost.
     speaks=stream crossing readers 1000 --queue-type stream --consumers 100 --rate 2000
-    crossing fanout 20000 --fanout --queues 100 --consumers 100 --rate 50 "${durable[@]}"
-    scheme=mqtt crossing devices 1000 --consumers 100 --rate 1000
-    scheme=mqtt crossing sessions 1000 --consumers 100 --rate 1000 --persistent
+    crossing fanout 20000 --fanout --queues 100 --consumers 100 --rate 50 --delete "${durable[@]}"
+    scheme=mqtt crossing devices 1000 --consumers 100 --rate 1000 --delete
+    scheme=mqtt crossing sessions 1000 --consumers 100 --rate 1000 --persistent --delete
   fi
   ! wants S || speaks=stomp timed stomp16 --size 16 --confirm 1000 "${durable[@]}"
   ! wants S || speaks=stomp timed stomp1k --size 1024 --confirm 1000 "${durable[@]}"

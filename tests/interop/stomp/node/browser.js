@@ -1,5 +1,6 @@
 // stompjs in Chromium, over WebSocket: text and binary bodies, and errors that must arrive before the close.
 const assert = require("node:assert/strict");
+const http = require("node:http");
 const { chromium } = require("playwright-core");
 
 const nodes = process.env.WARREN_TEST_STOMP_WS.split(",");
@@ -35,13 +36,23 @@ async function eventsOnceClosed(page) {
   return page.evaluate(() => events);
 }
 
+// Serves an empty page from a loopback address. Only such a page may log in as guest.
+async function serveLoopbackPage() {
+  const server = http.createServer((_, response) => response.end("<!doctype html>"));
+  await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
+  server.unref();
+  return `http://127.0.0.1:${server.address().port}/`;
+}
+
 async function main() {
+  const loopbackPage = await serveLoopbackPage();
   const browser = await chromium.launch({
     executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium",
     args: ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"],
   });
   const open = async (node, passcode = "guest") => {
     const page = await browser.newPage();
+    await page.goto(loopbackPage);
     await page.addScriptTag({
       path: `${__dirname}/node_modules/@stomp/stompjs/bundles/stomp.umd.js`,
     });

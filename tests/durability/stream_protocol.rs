@@ -322,6 +322,22 @@ fn amqp_clients_and_backups_see_the_same_stream() {
     cluster.finish();
 }
 
+/// StoreOffset has no response, so the response to Close is how a client knows that it is done.
+#[test]
+fn an_offset_is_stored_before_the_response_to_close() {
+    let cluster = start();
+    let mut other = connect(&cluster, 0);
+    for (node, offset) in (0..NODES).cycle().zip(0..60) {
+        let mut closing = connect(&cluster, node);
+        client::put_store_offset(&mut closing.out, "reader", STREAM, offset);
+        closing.call(key::CLOSE, ResponseCode::Ok, |request| {
+            request.put_u16(ResponseCode::Ok as u16).put_string("done")
+        });
+        assert_eq!(other.query(key::QUERY_OFFSET, "reader", STREAM), offset);
+    }
+    cluster.finish();
+}
+
 #[test]
 fn a_stream_forgets_only_the_names_beyond_its_bound() {
     let mut cluster = start();

@@ -21,7 +21,12 @@ from private_cluster import LEADERS_APART, Cluster, make_certificate, run
 
 # For each suite, the reasons why tests do not apply, with patterns of their names.
 LEFT_OUT = {
-    "go": {},
+    "go": {
+        # Its client does not wait for the response to Close. The guide names this difference.
+        "it queries an offset that another connection is still storing": [
+            "should reconnect locator when needed"
+        ],
+    },
     "node": {
         "the suite itself skips it": [
             "closing a consumer on an existing stream - raises connectionClosedListener"

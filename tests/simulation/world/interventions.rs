@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot::error::TryRecvError;
 use warren_cluster::{GroupId, NodeId, version};
 use warren_directory::directory::SessionEvent;
+use warren_directory::one_shot::is_session_lost;
 use warren_machines::base::{ListedMessage, MessageState};
 use warren_machines::metadata::{Change, Outcome, Pause};
 use warren_proto::MessageNumber;
@@ -364,7 +365,7 @@ impl Operator {
     }
 
     /// Sends a command to the source in a session of its own, as `one_shot::ask_queue` does. Returns
-    /// `None` if the node fails or the time is over.
+    /// `None` if the node fails or is marked down, or if the time is over.
     fn ask_source(
         &mut self,
         contact: Contact,
@@ -381,7 +382,7 @@ impl Operator {
         batch.push(command);
         let batch = batch.finish();
 
-        let until_ms = self.world.now_ms() + REPLY_TIMEOUT_MS;
+        let mut until_ms = self.world.now_ms() + REPLY_TIMEOUT_MS;
         let mut send_at_ms = 0;
         let mut reply = None;
         while reply.is_none() && self.world.now_ms() < until_ms {
@@ -397,6 +398,9 @@ impl Operator {
 
             while let Ok(event) = events_rx.try_recv() {
                 match event {
+                    SessionEvent::QueueEvents(events) if is_session_lost(&events) => {
+                        until_ms = self.world.now_ms();
+                    }
                     SessionEvent::QueueEvents(events) => {
                         let mut replies = events.replies.iter();
                         reply = reply.or_else(|| replies.find_map(|(_, it)| it.kind.clone()));

@@ -26,7 +26,8 @@ pub enum NoReply {
     Deleted,
     /// Most of the queue's replicas have crashed, and stay down.
     Crashed,
-    /// The queue has no leader that reaches a majority, or this node stops.
+    /// The queue has no leader that reaches a majority, or it takes this node for down, or this
+    /// node stops.
     Unavailable,
 }
 
@@ -131,6 +132,13 @@ async fn run_session(
     task.await.unwrap_or(Err(NoReply::Unavailable))
 }
 
+/// Whether the queue has ended the session because this node was marked down. That notice comes as
+/// a reply, but answers no command: a command may or may not have taken effect.
+pub fn is_session_lost(events: &Events) -> bool {
+    let mut replies = events.replies.iter();
+    replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Forgotten(_))))
+}
+
 /// Sends `batches` to the queue's leader, and again at each [`RESEND_INTERVAL`] and each change of
 /// the leader, until the session gets events that satisfy `is_answer`.
 async fn send_until_answered(
@@ -146,6 +154,9 @@ async fn send_until_answered(
         tokio::select! {
             _ = resend.tick() => resend.reset(),
             event = events_rx.recv() => match event.ok_or(NoReply::Unavailable)? {
+                SessionEvent::QueueEvents(events) if is_session_lost(&events) => {
+                    return Err(NoReply::Unavailable);
+                }
                 SessionEvent::QueueEvents(events) if is_answer(&events) => return Ok(events),
                 SessionEvent::LeaderChanged { leader: new_leader, .. } => leader = new_leader,
                 SessionEvent::QueueDeleted { .. } => return Err(NoReply::Deleted),

@@ -777,6 +777,10 @@ impl World {
             Target::Metadata => {
                 role = process.metadata.core().role();
                 self.checker.group(id, GROUP_ID, process.metadata.core());
+                if process.is_ready() && !process.applied().1.is_bootstrapped() {
+                    self.checker
+                        .fail(format!("node {id} is ready before its cluster has a user"));
+                }
                 self.checker.ledger.note_catalog(&process.catalog());
                 self.checker.note_removals(id, Some(&process.catalog()));
                 if self.devices.is_some() {

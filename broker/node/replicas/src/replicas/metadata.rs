@@ -339,7 +339,7 @@ pub struct MetadataReplica {
     suspects: BTreeMap<NodeId, suspects::Suspect>,
     isolation: isolation::Isolation,
     reconciler: Reconciler,
-    /// Whether this incarnation is recorded as alive in the metadata.
+    /// See [`MetadataReplica::has_joined`].
     has_joined: bool,
     /// This incarnation's sessions with numbers below this one have ended, because the cluster
     /// marked the node as down while they were open.
@@ -470,8 +470,8 @@ impl MetadataReplica {
         self.shell.core()
     }
 
-    /// Whether this incarnation is recorded as alive in the metadata, which proves that it has
-    /// reached a majority.
+    /// Whether this incarnation is recorded as alive in the metadata of a bootstrapped cluster,
+    /// which proves that it has reached a majority.
     pub fn has_joined(&self) -> bool {
         self.has_joined
     }
@@ -561,7 +561,7 @@ impl MetadataReplica {
                 ShellOutput::SnapshotRestored => {
                     needs_rollout = true;
                     self.on_snapshot_restored(&mut rollout);
-                    self.join_or_rejoin_after_snapshot();
+                    self.rejoin_if_down_in_snapshot();
                 }
                 ShellOutput::Machine(effect) => {
                     needs_rollout = true;
@@ -571,6 +571,7 @@ impl MetadataReplica {
             }
         }
         if needs_rollout {
+            self.join_if_ready();
             return Some(self.with_applied_catalog(rollout));
         }
 
@@ -775,10 +776,6 @@ impl MetadataReplica {
     /// Handles a node's process that the metadata now record as alive. All earlier processes
     /// (incarnations) of that node have then ended.
     fn on_node_up(&mut self, process: NodeIncarnation) {
-        if process == self.setup.announcement.process {
-            self.mark_joined();
-        }
-
         let sessions_from = self
             .applied_catalog()
             .nodes()
@@ -849,22 +846,35 @@ impl MetadataReplica {
         });
     }
 
-    /// Notes that this node has joined its cluster: the metadata record this process as alive. All
-    /// earlier metadata changes have been applied here by then.
-    fn mark_joined(&mut self) {
+    /// Notes that this node has joined its cluster, once the metadata record this process as alive.
+    /// All earlier metadata changes have been applied here by then.
+    ///
+    /// In a new cluster that record can precede the bootstrap, which adds the first user and vhost.
+    /// The node waits for the bootstrap too, because it would refuse every login until then.
+    fn join_if_ready(&mut self) {
         if self.has_joined {
             return;
         }
+        let catalog = self.applied_catalog();
+        let process = self.setup.announcement.process;
+        let is_recorded_alive = catalog
+            .nodes()
+            .any(|(_, node)| node.live && node.process == process);
+        if !is_recorded_alive || !catalog.is_bootstrapped() {
+            return;
+        }
+
         self.has_joined = true;
         // Report a drain change of this node. That wakes the local queue leaders, which have not
         // acted on their placements until now.
         self.drain_changed_nodes.push(self.setup.directory.node());
         self.queue_decisions.push(QueueDecision::Joined);
+        self.suggest_feature_flags();
     }
 
-    /// Joins or rejoins the cluster according to this incarnation's status in an installed
-    /// snapshot. The install has skipped the entries that would have reported that status.
-    fn join_or_rejoin_after_snapshot(&mut self) {
+    /// Rejoins the cluster if an installed snapshot has this incarnation as down. The install has
+    /// skipped the entry that would have reported that.
+    fn rejoin_if_down_in_snapshot(&mut self) {
         let process = self.setup.announcement.process;
         // As long as this incarnation is not in the metadata, the node repeats its announcement.
         let Some((_, record)) = self
@@ -874,9 +884,8 @@ impl MetadataReplica {
         else {
             return;
         };
-        if record.live && record.process.incarnation == process.incarnation {
-            self.mark_joined();
-        } else if record.process.incarnation >= process.incarnation {
+        let is_alive = record.live && record.process == process;
+        if !is_alive && record.process.incarnation >= process.incarnation {
             self.rejoin();
         }
     }

@@ -254,8 +254,11 @@ impl FrameReader for Connection {
     /// The packet's size. The packet stays in the input until it is handled.
     type Frame = usize;
 
+    /// A DISCONNECT must not wait for the metadata: the client's next connection could take over
+    /// meanwhile, and set off the will.
     fn needs_metadata(input: &[u8]) -> bool {
-        !input.is_empty() && !is_ack_or_ping(input)
+        let is_disconnect = packet_kind(input) == Some(kind::DISCONNECT);
+        !input.is_empty() && !is_ack_or_ping(input) && !is_disconnect
     }
 
     fn before_frame(&mut self, input: &mut BytesMut) {

@@ -144,8 +144,11 @@ pub struct GroupCore<M: Machine> {
     machine_effects: Vec<M::Effect>,
     /// The highest format version that the machine's state reflects.
     format_version: u16,
-    /// The latest entry timestamp that this replica has proposed or applied.
-    last_entry_time_ms: u64,
+    /// The latest timestamp of an applied entry; 0 if there is none.
+    applied_time_ms: u64,
+    /// The timestamp of the last entry that this replica has proposed since it was elected; 0 if
+    /// there is none, or if this replica is not the leader.
+    proposed_time_ms: u64,
     /// The source of entry timestamps: it follows the cluster time, but never goes back (see
     /// `group/clock.rs`). `None` unless this replica is the leader and has read the time since it
     /// was elected.
@@ -471,7 +474,7 @@ impl<M: Machine> GroupCore<M> {
         let timestamp_ms = self
             .read_clock(now_ms)
             .time_ms()
-            .max(self.last_entry_time_ms);
+            .max(self.last_entry_time_ms());
         Meta {
             index: self.last_index() + 1,
             term: self.raw_node.raft.term,
@@ -524,11 +527,11 @@ impl<M: Machine> GroupCore<M> {
     /// How far the time that the nodes agree on has jumped forward since the last log entry was
     /// stamped. The log does not record that jump yet. 0 if the log is empty.
     pub fn unlogged_clock_jump_ms(&self) -> u64 {
-        if self.last_entry_time_ms == 0 {
+        if self.last_entry_time_ms() == 0 {
             return 0;
         }
         let lag_ms = self.machine.version_and_time().clock_lag_ms.unwrap_or(0);
-        let cluster_time_ms = self.last_entry_time_ms.saturating_add(lag_ms);
+        let cluster_time_ms = self.last_entry_time_ms().saturating_add(lag_ms);
         self.options
             .clock_offset
             .apply_correction_ms(cluster_time_ms)
@@ -696,6 +699,11 @@ impl<M: Machine> GroupCore<M> {
             .max(self.format_version)
     }
 
+    /// The latest timestamp that this replica has applied, or has proposed as the present leader.
+    fn last_entry_time_ms(&self) -> u64 {
+        self.applied_time_ms.max(self.proposed_time_ms)
+    }
+
     /// Returns the group's clock, advanced to this node's time `now_ms`. The clock starts when a
     /// leader first reads it; other replicas keep none.
     fn read_clock(&mut self, now_ms: u64) -> GroupClock {
@@ -706,7 +714,7 @@ impl<M: Machine> GroupCore<M> {
                 let logged_lag_ms = self.machine.version_and_time().clock_lag_ms;
                 let lag_ms = logged_lag_ms
                     .map(|lag_ms| lag_ms.saturating_add(self.unlogged_clock_jump_ms()));
-                GroupClock::start(now_ms, offset, self.last_entry_time_ms, lag_ms)
+                GroupClock::start(now_ms, offset, self.last_entry_time_ms(), lag_ms)
             }
         };
 
@@ -737,7 +745,7 @@ impl<M: Machine> GroupCore<M> {
             return Err(ProposeError::Full);
         }
 
-        let time_ms = time_ms.max(self.last_entry_time_ms);
+        let time_ms = time_ms.max(self.last_entry_time_ms());
         let data = encode_entry(version, time_ms, parts);
         self.ticks_until_idle = LEADER_IDLE_AFTER_TICKS;
 
@@ -747,7 +755,7 @@ impl<M: Machine> GroupCore<M> {
             .propose(Vec::new(), codec::payload_placeholder(&data))
             .map_err(|_| ProposeError::Full)?;
 
-        self.last_entry_time_ms = time_ms;
+        self.proposed_time_ms = time_ms;
         self.uncommitted_bytes += payload_bytes;
         let entry_id = EntryId {
             index: self.last_index(),
@@ -1079,6 +1087,22 @@ impl<M: Machine> GroupCore<M> {
             self.durability_probe = None;
             self.clock = None;
         }
+        if self.role == Role::Follower {
+            self.forget_proposed_time();
+        }
+    }
+
+    /// Forgets the timestamps that this replica has proposed as the leader. The next leader may
+    /// overwrite those entries and continue from an earlier time. If this replica later led from
+    /// its own timestamps, the group's time would jump, and deadlines would come early.
+    fn forget_proposed_time(&mut self) {
+        if self.proposed_time_ms > self.applied_time_ms {
+            tracing::debug!(
+                group = self.group.get(),
+                "a former leader forgets an uncommitted timestamp"
+            );
+        }
+        self.proposed_time_ms = 0;
     }
 
     /// Whether the last applied entry is of the current term. A leader has then applied everything

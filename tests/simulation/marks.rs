@@ -42,6 +42,10 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
         2_003_006_141_596,
     ),
     ("a crashed session is found gone", 943_224_967_144),
+    (
+        "a former leader forgets an uncommitted timestamp",
+        9_003_224_962_974,
+    ),
 ];
 
 thread_local! {

@@ -473,7 +473,7 @@ impl<M: Machine> GroupCore<M> {
         let versions = &self.options.versions;
         let restored = restore_machine(store, self.group, &state, &mut self.machine, versions)?;
         self.snapshot_bytes = restored.size_bytes;
-        self.last_entry_time_ms = self.last_entry_time_ms.max(restored.stamp.timestamp_ms);
+        self.applied_time_ms = self.applied_time_ms.max(restored.stamp.timestamp_ms);
         self.format_version = self.format_version.max(restored.stamp.version);
 
         self.raw_node.mut_store().reset_to_snapshot(state);

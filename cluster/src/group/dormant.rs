@@ -66,7 +66,7 @@ struct WakeState {
     #[prost(uint64, tag = 3)]
     last_conf_change_index: u64,
     #[prost(uint64, tag = 4)]
-    last_entry_time_ms: u64,
+    applied_time_ms: u64,
     #[prost(uint32, tag = 5)]
     format_version: u32,
     #[prost(uint64, tag = 6)]
@@ -365,7 +365,7 @@ impl<M: Machine> GroupCore<M> {
             replica_state: self.replica_state().clone(),
             is_new: false,
             last_conf_change_index: self.last_conf_change_index,
-            last_entry_time_ms: self.last_entry_time_ms,
+            applied_time_ms: self.applied_time_ms,
             format_version: self.format_version.into(),
             log_bytes_since_snapshot: self.log_bytes_since_snapshot,
             snapshot_bytes: self.snapshot_bytes,
@@ -416,7 +416,7 @@ impl<M: Machine> GroupCore<M> {
 
         core.last_conf_change_index = saved.last_conf_change_index;
         core.log_needed_after_index = saved.log_needed_after_index;
-        core.last_entry_time_ms = saved.last_entry_time_ms;
+        core.applied_time_ms = saved.applied_time_ms;
         core.format_version = saved.format_version as u16;
         core.log_bytes_since_snapshot = saved.log_bytes_since_snapshot;
         core.snapshot_bytes = saved.snapshot_bytes;

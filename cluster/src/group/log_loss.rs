@@ -625,8 +625,11 @@ impl<M: Machine> GroupCore<M> {
 
         // If the proposal is refused, the peer's next report repeats it.
         let payload = self.encode_readmission(report);
-        let proposal =
-            self.propose_entry(INTERNAL_ENTRY_VERSION, &[payload], self.last_entry_time_ms);
+        let proposal = self.propose_entry(
+            INTERNAL_ENTRY_VERSION,
+            &[payload],
+            self.last_entry_time_ms(),
+        );
         if proposal.is_ok() {
             self.record_readmission(report, Some(self.last_index()));
         }

@@ -85,7 +85,7 @@ impl<M: Machine> GroupCore<M> {
         let view = RaftLogStorage::new(store, group, state, last_index, &options);
         let core = Self::new(node, group, view, applied, machine, options)?;
         Ok(Self {
-            last_entry_time_ms: restored.stamp.timestamp_ms,
+            applied_time_ms: restored.stamp.timestamp_ms,
             format_version: restored.stamp.version,
             snapshot_bytes: restored.size_bytes,
             freed_indexes,
@@ -122,7 +122,8 @@ impl<M: Machine> GroupCore<M> {
             raw_node,
             machine,
             applied_index,
-            last_entry_time_ms: 0,
+            applied_time_ms: 0,
+            proposed_time_ms: 0,
             clock: None,
             format_version: 0,
             role: Role::Follower,

@@ -538,7 +538,7 @@ impl<M: Machine> GroupCore<M> {
             let payload_bytes = content.payload.len() as u64;
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(payload_bytes);
         }
-        self.last_entry_time_ms = self.last_entry_time_ms.max(content.time_ms);
+        self.applied_time_ms = self.applied_time_ms.max(content.time_ms);
 
         if content.version != INTERNAL_ENTRY_VERSION {
             self.apply_to_machine(entry, content)?;

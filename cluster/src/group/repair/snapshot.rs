@@ -236,7 +236,7 @@ impl<M: Machine> GroupCore<M> {
         self.update_state_for_adopted_machine(&log, splice_index);
 
         let stamp = self.machine.version_and_time();
-        self.last_entry_time_ms = self.last_entry_time_ms.max(stamp.timestamp_ms);
+        self.applied_time_ms = self.applied_time_ms.max(stamp.timestamp_ms);
         self.format_version = self.format_version.max(stamp.version);
         self.applied_index = applied;
         self.voters = NodeId::from_numbers(&log.voters);

@@ -63,15 +63,61 @@ fn a_leader_continues_from_the_last_timestamp() {
     let mut alone = Single::open(&Arc::new(MemoryStore::new()), &FormatVersions::default());
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
-    assert_eq!(alone.core.last_entry_time_ms, 10 * HOUR);
+    assert_eq!(alone.core.last_entry_time_ms(), 10 * HOUR);
     // The clock is set back by an hour. The group's time still advances by almost ten minutes in
     // the next ten.
     alone.propose_at(4, 9 * HOUR);
     alone.propose_at(4, 9 * HOUR + HOUR / 6);
     assert_eq!(
-        alone.core.last_entry_time_ms,
+        alone.core.last_entry_time_ms(),
         10 * HOUR + HOUR / 6 - HOUR / 600
     );
+}
+
+/// The replica on `node`, which must be the leader.
+fn leader_on(world: &mut World, node: NodeId) -> &mut GroupCore<Tape> {
+    assert_eq!(world.leader(), node);
+    let replica = world.replicas.get_mut(&node).expect("a known node");
+    replica.core.as_mut().expect("it leads")
+}
+
+/// Lets the leader on `node` propose `value` while its clock shows `now_ms`.
+fn propose_on(world: &mut World, node: NodeId, value: u64, now_ms: u64) {
+    let payload = Bytes::copy_from_slice(&value.to_le_bytes());
+    leader_on(world, node)
+        .propose(&[payload], now_ms)
+        .expect("the leader has room");
+    world.poll(node);
+}
+
+#[test]
+fn the_timestamp_of_an_overwritten_entry_does_not_advance_the_time() {
+    let [first, second, third] = NODES;
+    let mut world = World::new(1);
+    world.event(first, Event::Campaign);
+    world.heal();
+    propose_on(&mut world, first, 2, HOUR);
+    world.heal();
+
+    // The first leader stamps an entry with a much later time, and no other replica gets it.
+    propose_on(&mut world, first, 4, 3 * HOUR);
+    world.packets.clear();
+    world.event(third, Event::PeerDown(first));
+    world.event(second, Event::PeerDown(first));
+    world.settle_but(first);
+    world.heal();
+
+    // The next leader continues from the committed time, and then gives the leadership back.
+    let next_leader = world.leader();
+    assert_ne!(next_leader, first);
+    propose_on(&mut world, next_leader, 6, HOUR + 10);
+    world.heal();
+    world.event(next_leader, Event::TransferLeader(first));
+    world.heal();
+
+    let core = leader_on(&mut world, first);
+    assert_eq!(core.machine().payloads, [2, 6]);
+    assert_eq!(core.next_entry_meta(HOUR + 20).timestamp_ms, HOUR + 20);
 }
 
 #[test]

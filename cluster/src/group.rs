@@ -36,7 +36,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, RawNode, SnapshotStatus, StateRole};
 
 use self::clock::GroupClock;
-pub use self::clock::{ClockOffset, SharedClockOffset};
+pub use self::clock::{CORRECTION_NEWS_DELAY_MS, ClockOffset, SharedClockOffset};
 use self::codec::EntryId;
 pub use self::codec::{is_steady_state_message, proposal_byte_ranges};
 use self::compaction::{ReclaimScope, StagedSnapshot};

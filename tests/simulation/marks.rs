@@ -46,6 +46,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
         "a former leader forgets an uncommitted timestamp",
         9_003_224_962_974,
     ),
+    ("the cluster's time was set forward", 9_003_224_967_509),
 ];
 
 thread_local! {

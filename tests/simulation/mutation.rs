@@ -253,6 +253,8 @@ pub(crate) enum Mutation {
     /// A node that starts learns nothing about a correction of the time from its peers or from its
     /// disk.
     MissesCorrection,
+    /// A node that has followed a correction of the time does not see that a peer has not.
+    OverlooksOldTime,
     /// A message group in strict order lets a second message go.
     ReleasesSuccessor,
     /// A queue forgets de-duplication keys before their time.
@@ -287,7 +289,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 124] = [
+pub(crate) const ALL: [Mutation; 125] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -396,6 +398,7 @@ pub(crate) const ALL: [Mutation; 124] = [
     Mutation::TrustsOwnClock,
     Mutation::ForgetsLag,
     Mutation::MissesCorrection,
+    Mutation::OverlooksOldTime,
     Mutation::ReleasesSuccessor,
     Mutation::ForgetsKeys,
     Mutation::ConfusesKeys,
@@ -530,6 +533,7 @@ impl Mutation {
             Self::TrustsOwnClock | Self::MissesCorrection => {
                 crate::world::Scenario::FIRST_CLOCKS_SEED + 18
             }
+            Self::OverlooksOldTime => crate::world::Scenario::FIRST_CLOCKS_SEED + 99,
             Self::ForgetsLag => crate::world::Scenario::FIRST_CLOCKS_SEED + 12,
             Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start + 48,
             Self::NeverRepeatsTerms => crate::world::gaps::SEEDS.start + 5,

@@ -31,6 +31,11 @@ use warren_proto::group::{ClockOpinion, Correction};
 /// While the group's time is ahead, it runs slower: by 1 ms in every `SLEW_DIVISOR` ms.
 const SLEW_DIVISOR: u64 = 100;
 
+/// For how long after a [`Correction`]'s date a leader may have stamped entries with the time from
+/// before the jump. The date moves on while a node is seen to use that time, but this news comes
+/// with the nodes' periodic queries for each other's time, possibly through a third node.
+pub const CORRECTION_NEWS_DELAY_MS: u64 = 15_000;
+
 /// How far the cluster's time is ahead of this node's clock, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockOffset {
@@ -113,13 +118,16 @@ impl SharedClockOffset {
 
     /// Converts `time_ms`, a past reading of the cluster time, to what it would have been
     /// if the latest forward jump of that time had already happened.
+    ///
+    /// The result may be too late, which only delays a deadline: the size of the jump is the sum of
+    /// all jumps, and some nodes follow a jump before its date.
     pub fn apply_correction_ms(&self, time_ms: u64) -> u64 {
         let Correction { at_ms, by_ms } = self.correction();
         if time_ms >= at_ms {
-            time_ms
-        } else {
-            time_ms.saturating_add(by_ms).min(at_ms)
+            return time_ms;
         }
+        let latest_possible_ms = at_ms.saturating_add(CORRECTION_NEWS_DELAY_MS);
+        time_ms.saturating_add(by_ms).min(latest_possible_ms)
     }
 
     /// Sets the offset. Once a majority has agreed on an offset, a disputed one is ignored. Two

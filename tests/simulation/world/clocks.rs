@@ -6,7 +6,7 @@
 //! expire or to fall due before its real time.
 //!
 //! In a third of the runs all clocks are behind from the start instead, and are set right in a
-//! rolling restart.
+//! rolling restart. In half of those, a cut link keeps the last node on the old time for a while.
 
 use warren_cluster::group::ClockOffset;
 use warren_cluster::{NodeId, version};
@@ -15,7 +15,7 @@ use warren_proto::group::ClockOpinion;
 
 use super::{Summary, World};
 use crate::checker::Violation;
-use crate::ids::node_ids;
+use crate::ids::{node_after, node_ids};
 use crate::ledger::Ledger;
 use crate::mutation::Mutation;
 use crate::node::EPOCH_MS;
@@ -34,6 +34,9 @@ const MESSAGES: u64 = 30;
 /// How long that is before, in milliseconds. It is far less than the workload's longer delays and
 /// times to live.
 const LEAD_MS: u64 = 200;
+/// For how long a cut link keeps a node from following a jump of the time, in milliseconds. The
+/// longest outlasts the smallest jump.
+const CUT_MS: [u64; 3] = [3_000, 25_000, 70_000];
 
 pub(super) fn run(
     seed: u64,
@@ -78,7 +81,9 @@ pub(super) fn run(
     };
     world.wait_until("all nodes have switched", has_switched)?;
     if is_behind {
-        world.correct_all_clocks(random)?;
+        let cuts = &mut Random::new(seed, 75);
+        let cut_ms = (cuts.below(2) == 1).then(|| *cuts.pick(&CUT_MS));
+        world.correct_all_clocks(random, cut_ms)?;
         return world.drain_features();
     }
     for _ in 0..random.from(1, 3) {
@@ -121,8 +126,13 @@ impl World {
         self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)
     }
 
-    /// Restarts one node after the other with the right time, and then once more.
-    fn correct_all_clocks(&mut self, random: &mut Random) -> Result<(), Violation> {
+    /// Restarts one node after the other with the right time, and then once more. With `cut_ms`,
+    /// the third node does not hear the second one for that long, and is restarted before it does.
+    fn correct_all_clocks(
+        &mut self,
+        random: &mut Random,
+        cut_ms: Option<u64>,
+    ) -> Result<(), Violation> {
         let first = random.below(3);
         for turn in 0..6 {
             let id = NodeId((first + turn) % 3 + 1);
@@ -137,6 +147,16 @@ impl World {
                 .get_mut(&id)
                 .expect("there are three nodes")
                 .skew_ms = 0;
+            if turn == 1
+                && let Some(cut_ms) = cut_ms
+            {
+                let third = node_after(id, 3);
+                let pairs = vec![(id, third), (third, id)];
+                self.block_for(pairs, 1_000 * (cut_ms + 2 * LEAD_MS));
+                self.pass(cut_ms)?;
+                self.options.messages += MESSAGES;
+                continue;
+            }
             self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)?;
         }
         self.wait_until("all nodes have the real time", |world| {
@@ -174,11 +194,14 @@ impl World {
             else {
                 continue;
             };
-            let opinion = if misses_correction {
-                ClockOpinion::default()
-            } else {
-                theirs.shared_clock().report_for_peers()
-            };
+            let mut opinion = theirs.shared_clock().report_for_peers();
+            if misses_correction {
+                opinion = ClockOpinion::default();
+            }
+            let has_seen_jump = process.shared_clock().correction().by_ms > 0;
+            if has_seen_jump && self.mutation == Some(Mutation::OverlooksOldTime) {
+                opinion.agreed_offset_ms = None;
+            }
             process.directory.record_peer_clock(
                 *peer,
                 other.skew_ms - node.skew_ms,

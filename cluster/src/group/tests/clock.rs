@@ -1,5 +1,7 @@
 //! Tests with leader clocks that are skewed, jump, or were wrong in the past.
 
+use warren_proto::group::Correction;
+
 use super::super::clock::{ClockOffset, GroupClock};
 use super::single::Single;
 use super::*;
@@ -138,6 +140,27 @@ fn a_deadline_approaches_while_the_leader_is_idle() {
             "after {passed}: {comes}"
         );
     }
+}
+
+#[test]
+fn a_correction_counts_in_full_for_a_leader_that_followed_it_late() {
+    let offset = SharedClockOffset::default();
+    offset.set_correction(Correction {
+        at_ms: 10 * HOUR,
+        by_ms: HOUR,
+    });
+
+    // A leader still used the earlier time 5 s after the correction's date.
+    assert_eq!(
+        offset.apply_correction_ms(9 * HOUR + 5_000),
+        10 * HOUR + 5_000
+    );
+    // Another leader had followed just before that date. Its deadlines are not late by the hour.
+    assert_eq!(
+        offset.apply_correction_ms(10 * HOUR - 1_000),
+        10 * HOUR + CORRECTION_NEWS_DELAY_MS
+    );
+    assert_eq!(offset.apply_correction_ms(10 * HOUR), 10 * HOUR);
 }
 
 #[test]

@@ -18,11 +18,14 @@
 //! - It has just started, and a majority has the time to which its wall clock was set while it last
 //!   ran.
 //! - A peer tells it.
+//!
+//! Nodes follow a jump one after the other, and one that hears no majority does not follow at all.
+//! So a correction's date moves on for as long as a peer still uses the earlier time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use warren_cluster::NodeId;
-use warren_cluster::group::ClockOffset;
+use warren_cluster::group::{CORRECTION_NEWS_DELAY_MS, ClockOffset};
 use warren_proto::group::{ClockOpinion, Correction};
 
 use super::{QUERY_INTERVAL_MS, ROUND_TRIP_MAX_MS};
@@ -36,6 +39,9 @@ const SKEW_CLEAR_THRESHOLD_MS: u64 = SKEW_THRESHOLD_MS / 2;
 /// For how long a measurement of another node's clock counts as that node's vote. It allows for two
 /// lost answers. After that, the node may have another clock.
 const READING_TTL_MS: u64 = 3 * QUERY_INTERVAL_MS;
+
+// The news that a node still uses the time from before a correction takes up to two queries.
+const _: () = assert!(CORRECTION_NEWS_DELAY_MS >= 2 * (QUERY_INTERVAL_MS + ROUND_TRIP_MAX_MS));
 
 /// What a node remembers about the time from before its restart.
 #[derive(Clone, Copy, Debug, Default)]
@@ -158,6 +164,25 @@ impl ClockAgreement {
             self.correction.by_ms = self.correction.by_ms.max(peer_correction.by_ms);
         }
         self.update_offset_and_skew(now_ms);
+        self.redate_correction_if_peer_is_behind(reading, now_ms);
+    }
+
+    /// Dates the correction to the present if the peer of `reading` has not followed it yet. That
+    /// peer still stamps log entries with the earlier time, and the next leaders of its groups have
+    /// to know that the correction applies to those entries too.
+    fn redate_correction_if_peer_is_behind(&mut self, reading: PeerClockReading, now_ms: u64) {
+        let Some(agreed_ms) = self.cluster_offset_ms else {
+            return;
+        };
+        let Some(peer_agreed_ms) = reading.cluster_offset_ms else {
+            return;
+        };
+        let is_peer_behind =
+            agreed_ms.saturating_sub(peer_agreed_ms) >= SKEW_THRESHOLD_MS.cast_signed();
+        if is_peer_behind && self.correction.by_ms > 0 {
+            let agreed_now_ms = now_ms.saturating_add_signed(agreed_ms);
+            self.correction.at_ms = self.correction.at_ms.max(agreed_now_ms);
+        }
     }
 
     /// Whether `correction` is dated well after the current cluster time. Then this node has not
@@ -503,6 +528,24 @@ mod tests {
             agreement.record_peer_clock(NodeId(2), 0, told, NOW);
             assert_eq!(agreement.correction(), CORRECTED, "{told:?}");
         }
+    }
+
+    #[test]
+    fn the_date_of_a_correction_moves_on_until_all_peers_have_followed_it() {
+        let mut agreement = started(&[1, 2, 3].map(NodeId), SavedClockState::default());
+        agreement.record_peer_clock(NodeId(2), 0, opinion(0, CORRECTED), NOW);
+
+        let has_not_followed = opinion(0, Correction::default());
+        agreement.record_peer_clock(NodeId(3), -HOUR, has_not_followed, NOW + 60_000);
+        let redated = Correction {
+            at_ms: NOW + 60_000,
+            ..CORRECTED
+        };
+        assert_eq!(agreement.correction(), redated);
+
+        let has_followed = opinion(HOUR, CORRECTED);
+        agreement.record_peer_clock(NodeId(3), -HOUR, has_followed, NOW + 65_000);
+        assert_eq!(agreement.correction(), redated);
     }
 
     #[test]

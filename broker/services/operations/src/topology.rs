@@ -11,7 +11,7 @@ use warren_model::name::VhostName;
 use warren_proto::GroupId;
 
 use crate::Broker;
-use crate::cluster::replicas::{counted_by, replicas_of};
+use crate::cluster::replicas::{GROUPS_PER_QUERY, counted_by, replicas_of};
 
 pub mod bindings;
 pub mod exchanges;
@@ -119,15 +119,14 @@ impl FromRows for Deleted {
 
 /// The number of messages in these queues; `None` if no replica of one of them answers.
 pub(crate) async fn count_messages(broker: &Broker, groups: &[GroupId]) -> Option<u64> {
-    // To `replicas_of`, an empty list means all queues.
-    if groups.is_empty() {
-        return Some(0);
-    }
-
-    let replicas = replicas_of(broker, groups.to_vec()).await;
     let mut total = 0;
-    for group in groups {
-        total += counted_by(replicas.get(group)?)?.lengths.messages;
+    // The replicas' descriptions take more memory than idle queues do, so only those of one query
+    // are held at a time.
+    for part in groups.chunks(GROUPS_PER_QUERY) {
+        let replicas = replicas_of(broker, part.to_vec()).await;
+        for group in part {
+            total += counted_by(replicas.get(group)?)?.lengths.messages;
+        }
     }
     Some(total)
 }

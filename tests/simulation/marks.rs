@@ -47,6 +47,7 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
         9_003_224_962_974,
     ),
     ("the cluster's time was set forward", 9_003_224_967_509),
+    ("the cluster's time was set forward", 9_000_000_000_426),
 ];
 
 thread_local! {

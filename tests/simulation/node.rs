@@ -123,6 +123,13 @@ pub(crate) struct Node {
     pub(crate) may_be_expelled: bool,
 }
 
+/// A query for the time of a peer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClockQuery {
+    pub(crate) peer_incarnation: u64,
+    pub(crate) asked_at_us: u64,
+}
+
 /// The reply to a successful join.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Joined {
@@ -210,6 +217,8 @@ pub(crate) struct NodeProcess {
     pub(crate) sessions: BTreeMap<u64, Session>,
     /// Queues whose next Raft tick is scheduled.
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
+    /// For each peer that is up, when this process has last asked it for its time.
+    pub(crate) clock_queries: BTreeMap<NodeId, ClockQuery>,
     alarms: BTreeMap<GroupId, Alarm>,
     pub(crate) directory: Arc<Directory>,
     pub(crate) client: MetadataClient,
@@ -427,6 +436,7 @@ impl NodeProcess {
             protocol_settings: protocol_settings(options),
             sessions: BTreeMap::new(),
             ticking: std::collections::BTreeSet::new(),
+            clock_queries: BTreeMap::new(),
             alarms: BTreeMap::new(),
             directory,
             client,

@@ -161,6 +161,9 @@ pub(crate) struct Options {
     pub(crate) skew_ms: u64,
     /// Whether the nodes compare their clocks. Otherwise each takes its own for the agreed time.
     pub(crate) compares_clocks: bool,
+    /// How long a node waits before it asks a connected peer for its time again. With 0, it asks at
+    /// every tick.
+    pub(crate) clock_query_interval_ms: u64,
     /// Ticks after which an unreachable node is considered down.
     pub(crate) down_after_ticks: u32,
     pub(crate) reconciler: ReconcilerOptions,
@@ -336,6 +339,7 @@ impl Options {
                 .contains(&seed),
             stream_protocol: seed >= crate::client::stream::FIRST_SEED,
             compares_clocks: false,
+            clock_query_interval_ms: 0,
             batch_bytes_max: usize::MAX,
             append_bytes_max: 20_000,
             joins: false,

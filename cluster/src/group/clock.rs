@@ -31,9 +31,9 @@ use warren_proto::group::{ClockOpinion, Correction};
 /// While the group's time is ahead, it runs slower: by 1 ms in every `SLEW_DIVISOR` ms.
 const SLEW_DIVISOR: u64 = 100;
 
-/// For how long after a [`Correction`]'s date a leader may have stamped entries with the time from
-/// before the jump. The date moves on while a node is seen to use that time, but this news comes
-/// with the nodes' periodic queries for each other's time, possibly through a third node.
+/// For how long after a [`Correction`]'s date a leader may still have used the time from before the
+/// jump. The date moves on while a node is seen to use that time, but this news comes with the
+/// nodes' periodic queries for each other's time, possibly through a third node.
 pub const CORRECTION_NEWS_DELAY_MS: u64 = 15_000;
 
 /// How far the cluster's time is ahead of this node's clock, in milliseconds.
@@ -123,11 +123,13 @@ impl SharedClockOffset {
     /// all jumps, and some nodes follow a jump before its date.
     pub fn apply_correction_ms(&self, time_ms: u64) -> u64 {
         let Correction { at_ms, by_ms } = self.correction();
-        if time_ms >= at_ms {
+        // Until then, a leader may have used the earlier time. Its timestamps need not show that:
+        // it continues from those of the leader before it, who may have followed the jump.
+        let all_followed_at_ms = at_ms.saturating_add(CORRECTION_NEWS_DELAY_MS);
+        if time_ms >= all_followed_at_ms {
             return time_ms;
         }
-        let latest_possible_ms = at_ms.saturating_add(CORRECTION_NEWS_DELAY_MS);
-        time_ms.saturating_add(by_ms).min(latest_possible_ms)
+        time_ms.saturating_add(by_ms).min(all_followed_at_ms)
     }
 
     /// Sets the offset. Once a majority has agreed on an offset, a disputed one is ignored. Two

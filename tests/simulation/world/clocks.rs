@@ -7,9 +7,15 @@
 //!
 //! In a third of the runs all clocks are behind from the start instead, and are set right in a
 //! rolling restart. In half of those, a cut link keeps the last node on the old time for a while.
+//!
+//! In half of all runs the nodes compare their clocks as seldom as real ones, and otherwise at every
+//! tick.
+
+use std::collections::BTreeMap;
 
 use warren_cluster::group::ClockOffset;
 use warren_cluster::{NodeId, version};
+use warren_directory::clock::QUERY_INTERVAL_MS;
 use warren_machines::metadata::Change;
 use warren_proto::group::ClockOpinion;
 
@@ -18,7 +24,7 @@ use crate::checker::Violation;
 use crate::ids::{node_after, node_ids};
 use crate::ledger::Ledger;
 use crate::mutation::Mutation;
-use crate::node::EPOCH_MS;
+use crate::node::{ClockQuery, EPOCH_MS};
 use crate::options::Faults;
 use crate::random::Random;
 
@@ -47,6 +53,9 @@ pub(super) fn run(
     let mut options = super::features::draw_options(seed, random);
     options.nodes = 3;
     options.compares_clocks = true;
+    if mutation.is_none() && Random::new(seed, 79).below(2) == 0 {
+        options.clock_query_interval_ms = QUERY_INTERVAL_MS;
+    }
     options.faults = Faults {
         moves: 60,
         ..Faults::default()
@@ -183,6 +192,8 @@ impl World {
             return;
         };
         let misses_correction = self.mutation == Some(Mutation::MissesCorrection);
+        let interval_us = 1_000 * self.options.clock_query_interval_ms;
+        let mut queries = BTreeMap::new();
         for (peer, other) in &self.nodes {
             let Some(state) = process.liveness.state(*peer).filter(|state| state.is_up()) else {
                 continue;
@@ -194,6 +205,21 @@ impl World {
             else {
                 continue;
             };
+
+            // A peer that has just connected is asked at once.
+            if let Some(last) = process.clock_queries.get(peer)
+                && last.peer_incarnation == theirs.incarnation
+                && self.now_us < last.asked_at_us + interval_us
+            {
+                queries.insert(*peer, *last);
+                continue;
+            }
+            let query = ClockQuery {
+                peer_incarnation: theirs.incarnation,
+                asked_at_us: self.now_us,
+            };
+            queries.insert(*peer, query);
+
             let mut opinion = theirs.shared_clock().report_for_peers();
             if misses_correction {
                 opinion = ClockOpinion::default();
@@ -211,8 +237,10 @@ impl World {
         }
 
         let correction = process.shared_clock().correction();
+        let node = self.nodes.get_mut(&id).expect("a node");
+        node.process.as_mut().expect("it runs").clock_queries = queries;
         if !misses_correction {
-            self.nodes.get_mut(&id).expect("a node").correction = correction;
+            node.correction = correction;
         }
     }
 }

@@ -155,12 +155,14 @@ fn a_correction_counts_in_full_for_a_leader_that_followed_it_late() {
         offset.apply_correction_ms(9 * HOUR + 5_000),
         10 * HOUR + 5_000
     );
-    // Another leader had followed just before that date. Its deadlines are not late by the hour.
+    // Another such leader continued from a timestamp of the later time, so its own are a little
+    // behind. Its deadlines do not become late by the hour.
+    let all_followed_at_ms = 10 * HOUR + CORRECTION_NEWS_DELAY_MS;
     assert_eq!(
-        offset.apply_correction_ms(10 * HOUR - 1_000),
-        10 * HOUR + CORRECTION_NEWS_DELAY_MS
+        offset.apply_correction_ms(10 * HOUR + 5_000),
+        all_followed_at_ms
     );
-    assert_eq!(offset.apply_correction_ms(10 * HOUR), 10 * HOUR);
+    assert_eq!(offset.apply_correction_ms(11 * HOUR), 11 * HOUR);
 }
 
 #[test]

@@ -170,10 +170,11 @@ build_tests() {
 # test_binary NAME ARGUMENT...: runs the test target NAME of any crate.
 test_binary() { cargo test --workspace --test "$@"; }
 
+# A crate's test target is a file tests/NAME.rs or tests/NAME/main.rs.
 unit() {
   local file targets=(--test first_build)
-  for file in {proto,cluster,broker,broker/*,broker/*/*}/tests/*.rs; do
-    [ ! -f "$file" ] || targets+=(--test "$(basename "$file" .rs)")
+  for file in {proto,cluster,broker,broker/*,broker/*/*}/tests/{*.rs,*/main.rs}; do
+    [ ! -f "$file" ] || targets+=(--test "$(basename "${file%/main.rs}" .rs)")
   done
   cargo test --workspace --no-fail-fast --lib --bins "${targets[@]}"
 }

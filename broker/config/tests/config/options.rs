@@ -112,6 +112,8 @@ const OTHERS: &[(&str, &str)] = &[
     ("cluster.join", "true"),
     ("cluster.secret", LONG),
     ("cluster.secret_file", "secret"),
+    ("cluster.second_secret", LONG),
+    ("cluster.second_secret_file", "secret"),
     ("cluster.silence_ms", "200"),
     ("cluster.group_size", "5"),
     ("cluster.group_size_min", "3"),
@@ -397,11 +399,13 @@ fn everything_changed() -> Config {
 
 #[test]
 fn every_option_can_be_given_by_variable_and_by_flag() {
-    // Leave out `secret_file`, which cannot be set together with `secret`.
+    // Leave out the secrets' files, which cannot be set together with the secrets.
+    let secret_files = ["cluster.secret_file", "cluster.second_secret_file"];
     let mut expected = everything_changed();
     expected.cluster.secret_file = None;
+    expected.cluster.second_secret_file = None;
     let given: Vec<(String, &str)> = others()
-        .filter(|(key, _)| *key != "cluster.secret_file")
+        .filter(|(key, _)| !secret_files.contains(&key.as_str()))
         .map(|(key, text)| (key.replace('.', "_"), text))
         .collect();
 

@@ -22,10 +22,10 @@ use crate::random::Random;
 /// The seeds of these runs.
 pub(crate) const SEEDS: Range<u64> = 900_000_000_000..910_000_000_000;
 
-/// The most writes that lie on one page. A gap of that size must cost no other write.
-const PAGE_WRITES: u64 = 60;
-/// The most writes that a gap takes: a few, a page, or several pages.
-const GAP_LENS_MAX: [u64; 4] = [8, PAGE_WRITES, 10 * PAGE_WRITES, 10 * PAGE_WRITES];
+/// The most appends that lie on one page. A gap that takes no more must cost no other write.
+const PAGE_APPENDS: usize = 60;
+/// The most writes that a gap takes: a few, about a page, or several pages.
+const GAP_LENS_MAX: [u64; 4] = [8, 60, 600, 600];
 
 pub(super) fn run(
     seed: u64,
@@ -76,14 +76,19 @@ impl World {
         }
         let gap = draw_gap(&history, &mut self.faults);
         self.say(|| format!("node {id} loses the writes {gap:?} of {}", history.len()));
-        history.drain(gap.clone());
+        // One write of the store can have many appends, even of one group.
+        let lost_appends = history
+            .drain(gap)
+            .flatten()
+            .filter(|write| matches!(write, Write::Append { .. }))
+            .count();
         self.nodes.get_mut(&id).expect("a node").store =
             Store::with_writes(self.mutation, &history);
         let copied = self.copy_store(id, true, &[]);
         self.checker.forget_removals(id);
         self.summary.gaps += 1;
 
-        if copied.has_truncated_log && gap.len() as u64 <= PAGE_WRITES && !is_from_first_release {
+        if copied.has_truncated_log && lost_appends <= PAGE_APPENDS && !is_from_first_release {
             self.checker.fail(format!(
                 "one page of node {id} has cost the entries behind it"
             ));

@@ -48,6 +48,11 @@ def use(client):
         client.settle(kind, "ack", 1)
         client.consume(kind, 1, 2)
 
+    # At times, RabbitMQ shows a `single_active_consumer_tag` for a quorum queue that has not asked for a single active
+    # consumer. With this queue, the list of queues has that field on both brokers.
+    client.declare("single", "classic", {"single-active-consumer": True})
+    client.consume("single", 1, 2)
+
 
 def missing_fields(brokers):
     """A line for each path where Warren lacks fields."""

@@ -219,6 +219,8 @@ pub(crate) struct NodeProcess {
     pub(crate) ticking: std::collections::BTreeSet<GroupId>,
     /// For each peer that is up, when this process has last asked it for its time.
     pub(crate) clock_queries: BTreeMap<NodeId, ClockQuery>,
+    /// If the disk is slow, the write in progress cannot end before this time.
+    pub(crate) slow_write_until_us: u64,
     alarms: BTreeMap<GroupId, Alarm>,
     pub(crate) directory: Arc<Directory>,
     pub(crate) client: MetadataClient,
@@ -437,6 +439,7 @@ impl NodeProcess {
             sessions: BTreeMap::new(),
             ticking: std::collections::BTreeSet::new(),
             clock_queries: BTreeMap::new(),
+            slow_write_until_us: 0,
             alarms: BTreeMap::new(),
             directory,
             client,

@@ -485,7 +485,11 @@ impl World {
             Event::Beat(node, _) => self.beat(node),
             Event::Written(node, _) => {
                 self.counts.writes += 1;
-                if let Some(process) = &self.nodes[&node].process {
+                // A snapshot's inline writes also complete the write in progress. That write's event
+                // still comes, and must not cut a slow disk's next write short.
+                if let Some(process) = &self.nodes[&node].process
+                    && self.now_us >= process.slow_write_until_us
+                {
                     process.disk.finish();
                 }
                 self.after_step(node, Ok(()));
@@ -1013,6 +1017,8 @@ impl World {
                 }) => sick_us,
                 _ => 0,
             };
+            let node = self.nodes.get_mut(&id).expect("a node");
+            node.process.as_mut().expect("it runs").slow_write_until_us = now_us + sick_us;
             self.after(delay + sick_us, Event::Written(id, number));
         }
     }

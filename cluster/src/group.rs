@@ -301,6 +301,7 @@ impl<M: Machine> GroupCore<M> {
             applied_index: self.applied_index,
             snapshot_index: self.raw_node.store().state.snapshot_index,
             is_repairing: self.is_repairing(),
+            has_deferred_entries: self.has_deferred_entries(),
             is_salvaged: self.raw_node.store().state.is_salvaged,
             commit_latency: Duration::ZERO,
         }

@@ -375,9 +375,13 @@ impl World {
                 .map(|replica| {
                     let status = replica.core().status();
                     let may_have_lost_log = replica.core().may_have_lost_log();
+                    if status.has_deferred_entries && !status.is_repairing {
+                        marks::hit("a node without room finds a postponed repair".into());
+                    }
                     Replica {
                         may_have_lost_log,
                         is_repairing: status.is_repairing,
+                        has_deferred_entries: status.has_deferred_entries,
                         applied: Some(status.applied_index),
                         ..Replica::default()
                     }

@@ -25,6 +25,10 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
     ("the group already exists: the replica is empty", 32),
     ("a target has crashed, or marked this node down", 686),
     ("a replica started empty", 457),
+    (
+        "a node without room finds a postponed repair",
+        4_003_224_963_142,
+    ),
     ("the queue's replica on this node has crashed", 291),
     ("a deletion waits for the last replies", 7_001_035),
     ("a snapshot's receiver asks for shared bodies", 22_000_021),

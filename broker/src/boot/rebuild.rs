@@ -632,8 +632,7 @@ impl StoreMaintenance {
         let inspect = move || (unshared_bytes(&store_dir), is_fully_copied(&store_dir));
         let (bytes, is_copied) = spawn_blocking(inspect).await?;
 
-        let has_caught_up =
-            |state: ReplicaState| !state.may_have_lost_log && state.unverified_end == 0;
+        let has_caught_up = |state: &ReplicaState| !state.may_have_lost_log && is_repaired(state);
         if self.all_replicas_satisfy(has_caught_up).await? {
             return Ok(false);
         }
@@ -644,14 +643,12 @@ impl StoreMaintenance {
             return Ok(false);
         }
 
-        let is_repaired =
-            |state: ReplicaState| state.unverified_end == 0 && state.verifies_again_at == 0;
         let are_all_repaired = self.all_replicas_satisfy(is_repaired).await?;
         Ok(!are_all_repaired)
     }
 
     /// Whether each replica that this node should have is stored, with a state that passes `test`.
-    async fn all_replicas_satisfy(&self, test: fn(ReplicaState) -> bool) -> anyhow::Result<bool> {
+    async fn all_replicas_satisfy(&self, test: fn(&ReplicaState) -> bool) -> anyhow::Result<bool> {
         let catalog = self.view.catalog();
         let mut groups: Vec<GroupId> = catalog
             .all_queues()
@@ -662,7 +659,7 @@ impl StoreMaintenance {
 
         let store = self.store.clone();
         let passes = move |group| match store.replica_state(group) {
-            Ok(Some(state)) => test(state),
+            Ok(Some(state)) => test(&state),
             Ok(None) | Err(_) => false,
         };
         Ok(spawn_blocking(move || groups.into_iter().all(passes)).await?)
@@ -720,4 +717,9 @@ impl StoreMaintenance {
             }
         }
     }
+}
+
+/// Whether the replica with this `state` has neither a running nor a postponed repair.
+fn is_repaired(state: &ReplicaState) -> bool {
+    state.unverified_end == 0 && state.verifies_again_at == 0
 }

@@ -232,6 +232,7 @@ impl DormantGroup {
             applied_index: self.last_index,
             snapshot_index: replica_state.snapshot_index,
             is_repairing: false,
+            has_deferred_entries: false,
             is_salvaged: false,
             commit_latency: std::time::Duration::ZERO,
         };

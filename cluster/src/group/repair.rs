@@ -177,6 +177,12 @@ impl<M: Machine> GroupCore<M> {
         self.repair.is_some()
     }
 
+    /// Whether a repair has postponed missing entries that the state machine may still need. The
+    /// replica then takes part in Raft, but it is no full copy of the log.
+    pub(super) fn has_deferred_entries(&self) -> bool {
+        self.replica_state().verifies_again_at > 0
+    }
+
     /// Tells a repair in progress which nodes can have a replica of the group. The list must come
     /// from a source that is up to date.
     ///

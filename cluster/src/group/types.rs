@@ -394,6 +394,8 @@ pub struct Status {
     pub snapshot_index: u64,
     /// Whether the replica has left Raft to repair its log.
     pub is_repairing: bool,
+    /// Whether the replica lacks entries whose repair it has postponed.
+    pub has_deferred_entries: bool,
     /// Whether the replica has no vote because its log comes from an old or damaged store.
     pub is_salvaged: bool,
     /// How long a recent proposal of this replica took until it was applied; 0 if there was none.

@@ -3,9 +3,9 @@
 //!
 //! The asking node is not running while it waits for the answer. All other nodes must be running,
 //! must have read their entire stores without an error, and must have *intact* replicas: ones that
-//! run, have not lost their log, and are not repairing it. The asking node's replicas are not
-//! intact until it has fetched again what it dropped. So only one node at a time gets a positive
-//! answer, and that answer is also a promise to keep the copies.
+//! run, have not lost their log, and have no running or postponed repair. The asking node's
+//! replicas are not intact until it has fetched again what it dropped. So only one node at a time
+//! gets a positive answer, and that answer is also a promise to keep the copies.
 
 use serde::{Deserialize, Serialize};
 use warren_cluster::{GroupId, NodeId};
@@ -37,7 +37,7 @@ pub enum StoreCheckResult {
 /// Why the other nodes cannot guarantee that they have copies of a node's log entries.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A replica does not run, may have lost its log, or is repairing it.
+    /// A replica does not run, may have lost its log, or has not finished repairing it.
     #[error("{queue} has no whole replica on {node}")]
     NoIntactReplica { queue: String, node: String },
     #[error("{node} cannot read all of its store either")]
@@ -52,8 +52,8 @@ pub enum Error {
 ///
 /// # Errors
 ///
-/// Fails if one of the other replicas of such a queue does not run, may have lost its log, or is
-/// repairing it.
+/// Fails if one of the other replicas of such a queue does not run, may have lost its log, or has
+/// not finished repairing it.
 pub fn find_remote_copies(
     catalog: &Catalog,
     asking_node: NodeId,
@@ -68,7 +68,7 @@ pub fn find_remote_copies(
         let mut applied_indexes = Vec::new();
         for &node in queue.replicas().iter().filter(|node| **node != asking_node) {
             let applied = describe_replica(queue.group, node)
-                .filter(|replica| !replica.may_have_lost_log && !replica.is_repairing)
+                .filter(is_intact)
                 .and_then(|replica| replica.applied);
             let Some(applied) = applied else {
                 let name = catalog
@@ -88,6 +88,11 @@ pub fn find_remote_copies(
     }
     copies.sort_unstable_by_key(|copies| copies.group);
     Ok(copies)
+}
+
+/// Whether the replica has every applied entry that its queue still needs.
+fn is_intact(replica: &Replica) -> bool {
+    !replica.may_have_lost_log && !replica.is_repairing && !replica.has_deferred_entries
 }
 
 /// Whether all nodes but `asking_node` have finished verifying their stores. `verdict_of` returns a

@@ -412,7 +412,7 @@ impl<M: Machine> GroupCore<M> {
                 && !self.lacks_previously_acked_entries()
                 && !lacks_machine,
             lacks_machine,
-            is_repairing: self.is_repairing(),
+            is_repairing: self.is_repairing() || self.has_deferred_entries(),
             lost: Vec::new(),
         }
     }

@@ -45,6 +45,9 @@ pub struct Replica {
     pub is_salvaged: bool,
     /// Whether this replica has no vote because it repairs its log.
     pub is_repairing: bool,
+    /// Whether this replica lacks entries whose repair it has postponed. It has its vote.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_deferred_entries: bool,
     /// What the queue has lost because its stored data were damaged.
     pub losses: Losses,
     /// Whether this replica is intact, and knows for certain that its Raft group has exactly two
@@ -121,6 +124,7 @@ impl Replica {
             may_have_lost_log: core.may_have_lost_log(),
             is_salvaged: status.is_salvaged,
             is_repairing: status.is_repairing,
+            has_deferred_entries: status.has_deferred_entries,
             is_pair: core.is_intact_in_two_voter_group(),
             recovery_epoch: core.recovery_epoch(),
             ..self.with_raft_status(status)

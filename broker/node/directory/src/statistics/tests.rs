@@ -209,6 +209,7 @@ fn a_queue_is_counted_only_by_its_leader() {
         },
         raft_status: Some(Status {
             is_repairing: false,
+            has_deferred_entries: false,
             is_salvaged: false,
             role: Role::Leader,
             leader: Some(NodeId(1)),

@@ -16,8 +16,8 @@
 //! The snapshot covers the committed entries up to an index S, and this replica's log does not have
 //! the entry at S. Every later leader has that entry. So whatever in this log is committed, or can
 //! still be, lies before S. A majority of the voters has answered, after the transfer began, that
-//! it has applied S, has its votes and is not being repaired. This replica is not counted. So the
-//! entries stay on a majority of the disks.
+//! it has applied S, has its votes, and has no running or postponed repair. This replica is not
+//! counted. So the entries stay on a majority of the disks.
 //!
 //! The replica keeps its term and its vote, and records where its log ended, as a
 //! [tombstone](super::members) does. It is also marked as having [lost its log](super::log_loss),

@@ -266,6 +266,34 @@ fn a_peer_that_has_lost_its_log_confirms_nothing() {
 }
 
 #[test]
+fn a_peer_with_a_postponed_repair_confirms_nothing() {
+    for is_postponed in [false, true] {
+        let (mut world, snapshot) = World::with_held_snapshot();
+
+        // A repair stays postponed only while an entry is not applied. So node 2 gets one more
+        // entry, and its acknowledgement is lost.
+        assert!(world.propose(6));
+        world.write(NodeId(1));
+        while let Some(append) = world.packets.iter().position(|(_, to, _)| *to == NodeId(2)) {
+            world.receive(append);
+        }
+        world.write(NodeId(2));
+        world.packets.clear();
+        let status = world.core_of(NodeId(2)).status();
+        assert!(status.applied_index < status.last_index);
+
+        if is_postponed {
+            let replica = world.replicas.get_mut(&NodeId(2)).expect("a known node");
+            let core = replica.core.as_mut().expect("the node runs");
+            core.replica_state_mut().verifies_again_at = status.last_index;
+        }
+        world.report_shortage(&snapshot.2);
+        assert!(!world.core_of(NodeId(2)).is_repairing());
+        assert_eq!(world.core_of(NodeId(3)).must_discard_log(), !is_postponed);
+    }
+}
+
+#[test]
 fn the_answers_end_with_their_leader_and_with_the_snapshots_installation() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);

@@ -485,8 +485,8 @@ impl World {
             Event::Beat(node, _) => self.beat(node),
             Event::Written(node, _) => {
                 self.counts.writes += 1;
-                // A snapshot's inline writes also complete the write in progress. That write's event
-                // still comes, and must not cut a slow disk's next write short.
+                // A snapshot's inline writes also complete the write in progress. That write's
+                // event still comes, and must not cut a slow disk's next write short.
                 if let Some(process) = &self.nodes[&node].process
                     && self.now_us >= process.slow_write_until_us
                 {

@@ -6,9 +6,9 @@
 //! for all groups.
 //!
 //! A store that has lost writes can still have later ones. A repair asks for a missing entry by its
-//! index and term, so the copy keeps only a log whose terms it knows: see `TermCheck`. So that one
-//! lost page cannot cost more than the writes on it, a replica stores the start of a term many
-//! times: see `must_store_term_starts_again`.
+//! index and term, so the copy keeps only a log whose terms it knows: see `TermCheck`. A replica
+//! stores the start of a term many times: see `must_store_term_starts_again`. A gap costs the
+//! entries behind it only if it takes all those writes.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

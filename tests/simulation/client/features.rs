@@ -291,8 +291,8 @@ impl Client {
         }
         checker.ledger.check_rate(id, queue)?;
         let plan = &options.features[queue];
-        // A second copy is another message of the queue, with another mark. So its retry would be no
-        // twin of the first copy's retry, and both would be delivered.
+        // A second copy is another message of the queue, with another mark. So its retry would be
+        // no twin of the first copy's retry, and both would be delivered.
         if self.retries(plan) && id.number.is_multiple_of(3) && !may_be_copy {
             let for_retry = &mut self.features.headers_for_retry;
             for_retry.insert(delivery_tag, headers.clone());

@@ -29,6 +29,10 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
         "a node without room finds a postponed repair",
         4_003_224_963_142,
     ),
+    (
+        "no node is lost while clients await the new formats",
+        4_003_224_963_885,
+    ),
     ("the queue's replica on this node has crashed", 291),
     ("a deletion waits for the last replies", 7_001_035),
     ("a snapshot's receiver asks for shared bodies", 22_000_021),

@@ -77,6 +77,19 @@ impl World {
         self.after(10 * LOOK_US, Event::Switch);
     }
 
+    /// Whether clients of the stream protocol are still refused for lack of the new formats. No
+    /// node may be lost until then: `enable_feature_flag` needs all nodes.
+    pub(crate) fn do_clients_await_formats(&self) -> bool {
+        let has_switched =
+            |id| self.catalog_of(id).format_version() == version::NEXT_FOR_UPGRADE_TESTS;
+        let are_waiting =
+            self.options.stream_protocol && !self.ready_nodes().into_iter().any(has_switched);
+        if are_waiting {
+            crate::marks::hit("no node is lost while clients await the new formats".into());
+        }
+        are_waiting
+    }
+
     /// Performs the operator's next step.
     pub(crate) fn operate(&mut self) {
         if self.task == Task::Idle && self.healed {

@@ -1043,6 +1043,7 @@ impl World {
             && self.task == Task::Idle;
         if self.options.loses_node
             && (!is_changing || is_large && self.assembled && self.is_spread(3))
+            && !self.do_clients_await_formats()
         {
             self.lose_node();
         }

@@ -33,6 +33,10 @@ pub(crate) const REGRESSIONS: &[(&str, u64)] = &[
         "no node is lost while clients await the new formats",
         4_003_224_963_885,
     ),
+    (
+        "a sole voter sends no entries before its term is persisted",
+        3_224_980_498,
+    ),
     ("the queue's replica on this node has crashed", 291),
     ("a deletion waits for the last replies", 7_001_035),
     ("a snapshot's receiver asks for shared bodies", 22_000_021),

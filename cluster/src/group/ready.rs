@@ -361,7 +361,19 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Emits the effect that sends a Raft message. An append for an unreachable peer is dropped.
+    /// On a leader: whether a crash could make it lead this term a second time, with other entries.
+    /// A learner would take those for the ones that it has, because index and term are the same.
+    ///
+    /// Other candidates persist their term before they ask for votes, but a sole voter leads at
+    /// once. Its term is persisted with the term's first entry.
+    fn may_reuse_term(&self) -> bool {
+        let raft = &self.raw_node.raft;
+        self.voters.len() == 1
+            && terms::term_at(&self.replica_state().terms, raft.raft_log.persisted) < raft.term
+    }
+
+    /// Emits the effect that sends a Raft message. An append is dropped if the peer is unreachable,
+    /// or if this leader [may reuse its term](Self::may_reuse_term). Raft sends it again later.
     ///
     /// Raft uses the field `reject_hint` only in responses, so a leader's appends, heartbeats and
     /// snapshots each carry another number in it.
@@ -377,6 +389,13 @@ impl<M: Machine> GroupCore<M> {
         let to = message.to;
         match message.get_msg_type() {
             MessageType::MsgAppend if self.is_down(NodeId(to)) => return Ok(()),
+            MessageType::MsgAppend if self.may_reuse_term() => {
+                tracing::debug!(
+                    group = self.group.get(),
+                    "a sole voter sends no entries before its term is persisted"
+                );
+                return Ok(());
+            }
             MessageType::MsgAppend => message.reject_hint = self.lowest_catch_up_index(),
             MessageType::MsgHeartbeat => message.reject_hint = self.index_held_by_all_members(),
             MessageType::MsgSnapshot => return self.send_snapshot(message, out),

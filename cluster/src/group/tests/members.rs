@@ -147,6 +147,41 @@ fn led_by_the_first() -> World {
 }
 
 #[test]
+fn a_learner_gets_no_entries_of_a_term_that_the_sole_voter_can_forget() {
+    let (voter, learner) = (NodeId(1), NodeId(4));
+    let mut world = led_by_the_first();
+    world.become_of(&[voter]);
+    world.join(learner);
+    world.reconfigure(voter, &[voter, learner]);
+    world.heal();
+    assert!(world.propose(2));
+    world.heal();
+
+    let last_index_of = |world: &World, node| {
+        let core = world.replicas[&node].core.as_ref().expect("it is open");
+        core.status().last_index
+    };
+    let old_last_index = last_index_of(&world, learner);
+    world.crash(voter);
+    world.open(voter);
+    world.event(voter, Event::PeerUp(learner));
+    world.event(voter, Event::Campaign);
+    assert_eq!(world.members(voter), (&[voter][..], &[learner][..]));
+    assert!(last_index_of(&world, voter) > old_last_index);
+
+    // The packets arrive, but the voter's disk writes nothing.
+    while !world.packets.is_empty() {
+        world.receive(0);
+        world.write(learner);
+    }
+    assert_eq!(last_index_of(&world, learner), old_last_index);
+
+    world.settle();
+    world.tick_those_that_ask();
+    assert_eq!(last_index_of(&world, learner), last_index_of(&world, voter));
+}
+
+#[test]
 fn a_group_grows_and_shrinks() {
     let mut world = led_by_the_first();
     assert!(world.propose(2));

@@ -368,8 +368,7 @@ impl<M: Machine> GroupCore<M> {
     /// once. Its term is persisted with the term's first entry.
     fn may_reuse_term(&self) -> bool {
         let raft = &self.raw_node.raft;
-        self.voters.len() == 1
-            && terms::term_at(&self.replica_state().terms, raft.raft_log.persisted) < raft.term
+        self.voters.len() == 1 && self.term_at(raft.raft_log.persisted) < raft.term
     }
 
     /// Emits the effect that sends a Raft message. An append is dropped if the peer is unreachable,

@@ -439,7 +439,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// The term that this log's entry at `index` has, which is known even if the entry cannot be
     /// read.
-    fn term_at(&self, index: u64) -> u64 {
+    pub(super) fn term_at(&self, index: u64) -> u64 {
         terms::term_at(&self.replica_state().terms, index)
     }
 

@@ -20,13 +20,6 @@ impl World {
         replica.store = Arc::new(MemoryStore::new());
     }
 
-    fn core(&self, node: NodeId) -> &GroupCore<Tape> {
-        self.replicas[&node]
-            .core
-            .as_ref()
-            .expect("a running replica")
-    }
-
     fn is_whole(&self) -> bool {
         self.replicas.values().all(|replica| {
             let state = replica.store.replica_state(GROUP).expect("a healthy store");

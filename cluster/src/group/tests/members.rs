@@ -134,7 +134,7 @@ impl World {
     }
 
     fn members(&self, node: NodeId) -> (&[NodeId], &[NodeId]) {
-        let core = self.replicas[&node].core.as_ref().expect("it is open");
+        let core = self.core(node);
         (core.voters(), core.learners())
     }
 }
@@ -157,10 +157,7 @@ fn a_learner_gets_no_entries_of_a_term_that_the_sole_voter_can_forget() {
     assert!(world.propose(2));
     world.heal();
 
-    let last_index_of = |world: &World, node| {
-        let core = world.replicas[&node].core.as_ref().expect("it is open");
-        core.status().last_index
-    };
+    let last_index_of = |world: &World, node| world.core(node).status().last_index;
     let old_last_index = last_index_of(&world, learner);
     world.crash(voter);
     world.open(voter);

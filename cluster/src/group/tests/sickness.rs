@@ -18,13 +18,6 @@ fn tell_sick(world: &mut World, sick: &[NodeId]) {
     }
 }
 
-fn core(world: &World, node: NodeId) -> &GroupCore<Tape> {
-    world.replicas[&node]
-        .core
-        .as_ref()
-        .expect("the replica is open")
-}
-
 /// Delivers all messages and completes all writes, but for those of the node whose disk is `hung`.
 fn settle(world: &mut World, hung: Option<NodeId>) {
     loop {
@@ -76,14 +69,14 @@ fn a_hung_leader_steps_down_without_a_write_and_the_others_go_on() {
 
         tell_sick(&mut world, &[]);
         pass(&mut world, None, 10);
-        assert_eq!(core(&world, sick).machine().payloads, [2, 4, 6]);
+        assert_eq!(world.core(sick).machine().payloads, [2, 4, 6]);
     }
 }
 
 #[test]
 fn a_sick_leader_stays_if_the_others_could_not_elect_a_healthy_one() {
     let (mut world, sick) = at_rest(1);
-    let term = core(&world, sick).status().term;
+    let term = world.core(sick).status().term;
     tell_sick(&mut world, &NODES);
     pass(&mut world, None, 100);
 
@@ -95,7 +88,7 @@ fn a_sick_leader_stays_if_the_others_could_not_elect_a_healthy_one() {
     tell_sick(&mut world, &[sick]);
     pass(&mut world, None, 100);
     assert_eq!(
-        (world.leader(), core(&world, sick).status().term),
+        (world.leader(), world.core(sick).status().term),
         (sick, term)
     );
 }
@@ -113,7 +106,7 @@ fn a_sick_replica_is_elected_if_no_other_can_be() {
     world.crash(leader);
     world.event(behind, Event::PeerDown(leader));
     pass(&mut world, None, 100);
-    assert_eq!(core(&world, behind).machine().payloads, [2, 4]);
+    assert_eq!(world.core(behind).machine().payloads, [2, 4]);
 }
 
 #[test]
@@ -127,8 +120,8 @@ fn a_hung_follower_keeps_no_leader_busy_and_its_waiting_answers_are_bounded() {
     }
 
     pass(&mut world, Some(sick), 5);
-    assert!(!core(&world, leader).needs_ticks());
-    let waiting = core(&world, sick).messages_awaiting_write.len();
+    assert!(!world.core(leader).needs_ticks());
+    let waiting = world.core(sick).messages_awaiting_write.len();
     assert!(waiting <= options().appends_in_flight_max + 1, "{waiting}");
 
     tell_sick(&mut world, &[]);

@@ -12,10 +12,6 @@ use crate::transport::{self, SnapshotOffer};
 const EMPTY_GENERATION: u32 = 1_000;
 
 impl World {
-    fn core_of(&self, node: NodeId) -> &GroupCore<Tape> {
-        self.replicas[&node].core.as_ref().expect("the node runs")
-    }
-
     fn stored_state(&self, node: NodeId) -> crate::log::ReplicaState {
         self.replicas[&node]
             .store
@@ -102,7 +98,7 @@ impl World {
         };
         self.event(NodeId(3), Event::SnapshotLacksRoom(Box::new(shortage)));
         assert!(
-            !self.core_of(NodeId(3)).must_discard_log(),
+            !self.core(NodeId(3)).must_discard_log(),
             "no peer has answered yet"
         );
         self.settle_without_snapshots();
@@ -110,7 +106,7 @@ impl World {
 
     /// Does what the owner of node 3's replica does.
     fn discard_and_reopen(&mut self) {
-        let writes = self.core_of(NodeId(3)).discard_log_writes();
+        let writes = self.core(NodeId(3)).discard_log_writes();
         self.replicas[&NodeId(3)]
             .store
             .write(&writes, true)
@@ -152,7 +148,7 @@ fn refused_snapshots_are_offered_less_often_until_the_member_returns() {
 #[test]
 fn giving_way_spares_a_close_follower_until_it_has_stalled() {
     let mut world = World::with_backlog();
-    let held = world.core_of(NodeId(3)).status().last_index;
+    let held = world.core(NodeId(3)).status().last_index;
     assert!(world.propose(1));
     world.settle_but(NodeId(3));
     let mut requests = 0;
@@ -189,7 +185,7 @@ fn a_follower_gives_way_without_a_leader_and_keeps_its_live_entries() {
     let indexes: Vec<u64> = stored.iter().map(|entry| entry.index).collect();
     assert_eq!(
         indexes,
-        Vec::from_iter(world.core_of(NodeId(2)).machine().live.keys().copied())
+        Vec::from_iter(world.core(NodeId(2)).machine().live.keys().copied())
     );
     world.crash(NodeId(2));
     world.heal();
@@ -200,7 +196,7 @@ fn a_follower_gives_way_without_a_leader_and_keeps_its_live_entries() {
 fn a_log_is_discarded_during_a_transfer_that_is_not_repeated() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);
-    assert!(world.core_of(NodeId(3)).must_discard_log());
+    assert!(world.core(NodeId(3)).must_discard_log());
     world.discard_and_reopen();
     assert_eq!(
         world.replicas[&NodeId(3)].store.log_generations(GROUP),
@@ -214,11 +210,11 @@ fn a_log_is_discarded_during_a_transfer_that_is_not_repeated() {
             "a second snapshot is sent beside the first"
         );
     }
-    assert!(world.core_of(NodeId(1)).is_awaiting_readmission(NodeId(3)));
+    assert!(world.core(NodeId(1)).is_awaiting_readmission(NodeId(3)));
     world.packets.push(snapshot);
     world.heal();
     world.check();
-    assert!(!world.core_of(NodeId(3)).may_have_lost_log());
+    assert!(!world.core(NodeId(3)).may_have_lost_log());
 }
 
 #[test]
@@ -228,7 +224,7 @@ fn a_log_stays_unless_the_leader_and_a_majority_without_it_answer() {
         world.crash(NodeId(silent));
         world.report_shortage(&snapshot.2);
         assert!(
-            !world.core_of(NodeId(3)).must_discard_log(),
+            !world.core(NodeId(3)).must_discard_log(),
             "without node {silent}"
         );
     }
@@ -259,10 +255,10 @@ fn a_peer_that_has_lost_its_log_confirms_nothing() {
     world.settle_without_snapshots();
     world.report_shortage(&snapshot.2);
     assert!(
-        world.core_of(NodeId(2)).status().applied_index
+        world.core(NodeId(2)).status().applied_index
             >= world.stored_state(NodeId(1)).snapshot_index
     );
-    assert!(!world.core_of(NodeId(3)).must_discard_log());
+    assert!(!world.core(NodeId(3)).must_discard_log());
 }
 
 #[test]
@@ -279,7 +275,7 @@ fn a_peer_with_a_postponed_repair_confirms_nothing() {
         }
         world.write(NodeId(2));
         world.packets.clear();
-        let status = world.core_of(NodeId(2)).status();
+        let status = world.core(NodeId(2)).status();
         assert!(status.applied_index < status.last_index);
 
         if is_postponed {
@@ -288,8 +284,8 @@ fn a_peer_with_a_postponed_repair_confirms_nothing() {
             core.replica_state_mut().verifies_again_at = status.last_index;
         }
         world.report_shortage(&snapshot.2);
-        assert!(!world.core_of(NodeId(2)).is_repairing());
-        assert_eq!(world.core_of(NodeId(3)).must_discard_log(), !is_postponed);
+        assert!(!world.core(NodeId(2)).is_repairing());
+        assert_eq!(world.core(NodeId(3)).must_discard_log(), !is_postponed);
     }
 }
 
@@ -298,13 +294,13 @@ fn the_answers_end_with_their_leader_and_with_the_snapshots_installation() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);
     world.event(NodeId(3), Event::PeerDown(NodeId(1)));
-    assert!(!world.core_of(NodeId(3)).must_discard_log());
+    assert!(!world.core(NodeId(3)).must_discard_log());
 
     let (mut world, snapshot) = World::with_held_snapshot();
     world.report_shortage(&snapshot.2);
     world.packets.push(snapshot);
     world.settle();
-    assert!(!world.core_of(NodeId(3)).must_discard_log());
+    assert!(!world.core(NodeId(3)).must_discard_log());
 }
 
 #[test]

@@ -539,6 +539,11 @@ impl World {
         *self.replicas.iter().find(leads).expect("somebody leads").0
     }
 
+    /// The core of the replica on `node`, which must be running.
+    pub(super) fn core(&self, node: NodeId) -> &GroupCore<Tape> {
+        self.replicas[&node].core.as_ref().expect("the node runs")
+    }
+
     pub(super) fn cores(&self) -> impl Iterator<Item = &GroupCore<Tape>> {
         self.replicas
             .values()

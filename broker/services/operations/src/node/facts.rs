@@ -178,7 +178,7 @@ pub async fn can_all_replicas_vote(broker: &Broker) -> bool {
     let voter_count = |group: GroupId| {
         let replicas = found.get(&group).into_iter().flatten();
         replicas
-            .filter(|replica| !replica.may_have_lost_log)
+            .filter(|replica| !replica.may_have_lost_log && !replica.is_repairing)
             .count()
     };
 

@@ -281,12 +281,15 @@ impl<M: Machine> GroupCore<M> {
     /// Removes the entries that the state machine no longer needs, if they lie in the compacted
     /// part of the log. A later snapshot removes the other ones. The last `Write::RemoveEntries`
     /// goes into `writes`, and any before it into `out` as separate requests.
+    ///
+    /// The first removal also stores the commit index. The stored snapshot may still list these
+    /// entries as live. A restarted replica must be able to apply, without a leader, the entries
+    /// that free them, or a repair would take them for missing and wait for a copy.
     pub(super) fn remove_freed_entries(
         &mut self,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) {
-        self.replica_state_mut().freed.clear();
         let compacted_index = self.replica_state().compacted_index;
         self.freed_indexes.retain(|index| *index <= compacted_index);
         assert!(
@@ -303,15 +306,19 @@ impl<M: Machine> GroupCore<M> {
         let mut ranges = merge_into_ranges(&self.freed_indexes);
         self.freed_indexes.clear();
 
-        while ranges.len() > RANGES_PER_REMOVAL_MAX {
-            let last_ranges = ranges.split_off(ranges.len() - RANGES_PER_REMOVAL_MAX);
-            out.push(Effect::unsynced_write(vec![
-                self.entry_removal_write(last_ranges),
-            ]));
-        }
         if !ranges.is_empty() {
-            writes.push(self.entry_removal_write(ranges));
+            let mut request = vec![self.replica_state_write()];
+            while ranges.len() > RANGES_PER_REMOVAL_MAX {
+                let last_ranges = ranges.split_off(ranges.len() - RANGES_PER_REMOVAL_MAX);
+                request.push(self.entry_removal_write(last_ranges));
+                out.push(Effect::unsynced_write(std::mem::take(&mut request)));
+            }
+            request.push(self.entry_removal_write(ranges));
+            writes.append(&mut request);
         }
+
+        // A stored state may forget the freed entries only after their removal.
+        self.replica_state_mut().freed.clear();
     }
 
     /// Returns the write that removes the entries with these indexes from this replica's log.

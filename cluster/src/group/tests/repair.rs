@@ -137,3 +137,49 @@ fn a_damaged_entry_that_was_not_committed_is_dropped() {
     world.heal();
     world.check();
 }
+
+#[test]
+fn a_repair_after_a_restart_does_not_wait_for_entries_that_the_replica_has_removed() {
+    let (gone, restarted, behind) = (NodeId(1), NodeId(2), NodeId(3));
+    let mut world = filled(0);
+    world.crash(behind);
+    world.event(gone, Event::PeerDown(behind));
+
+    // The entry at `index` is live in the snapshot, and compacted.
+    assert!(world.propose(2));
+    let index = world.core(gone).status().last_index;
+    for _ in 0..100 {
+        assert!(world.propose(5));
+        world.settle();
+    }
+    core(&mut world, restarted).request_space_reclaim(true);
+    world.poll(restarted);
+
+    // The first value frees the entry, and the others bring on its removal.
+    for value in [3, 5, 5, 5] {
+        assert!(world.propose(value));
+        world.settle();
+    }
+    let store = world.replicas[&restarted].store.clone();
+    assert_eq!(store.entry(GROUP, 0, index).expect("a healthy store"), None);
+    store.write(&[], true).expect("a healthy store");
+
+    world.crash(gone);
+    world.crash(restarted);
+    world.open(restarted);
+    world.open(behind);
+    for node in [restarted, behind] {
+        world.event(node, Event::PeerDown(gone));
+    }
+    let error = log::Error::UnreadableEntry {
+        group: GROUP,
+        index,
+        reason: "an error that passes".into(),
+    };
+    world.event(restarted, Event::ReadFailed(error.into()));
+    run(&mut world);
+
+    assert!(world.propose(4), "the majority has a leader");
+    world.heal();
+    world.check();
+}

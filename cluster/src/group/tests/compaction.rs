@@ -31,6 +31,11 @@ fn useless(alone: &Single) -> Vec<u64> {
     found
 }
 
+fn stored_commit_index(store: &MemoryStore) -> u64 {
+    let state = store.replica_state(GROUP).expect("a healthy store");
+    state.expect("it is there").commit
+}
+
 impl Single {
     /// Proposes one value, and runs until the group is idle or has stored a snapshot. Returns
     /// whether it stored one.
@@ -120,6 +125,44 @@ fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
         !stored(&alone).contains(&old),
         "the next poll has not removed it"
     );
+}
+
+#[test]
+fn a_large_removal_is_split_and_stores_the_commit_index_before_it_removes_an_entry() {
+    let store = Arc::new(MemoryStore::new());
+    let mut alone = Single::open(&store, &FormatVersions::default());
+    alone.lead();
+    // No two live entries are neighbours, so each is a range of its own.
+    for _ in 0..2_500 {
+        alone.propose(2);
+        alone.propose(5);
+    }
+    alone.core.request_space_reclaim(true);
+    alone.settle().expect("a healthy store");
+
+    // This frees them all.
+    alone.propose(3);
+    let freeing_index = alone.core.status().last_index;
+    assert!(stored_commit_index(&store) < freeing_index);
+
+    let mut effects = Vec::new();
+    alone.core.request_space_reclaim(false);
+    alone.core.poll(&mut effects).expect("a healthy store");
+
+    let mut removed_counts = Vec::new();
+    for effect in effects {
+        let Effect::Write { writes, sync, .. } = effect else {
+            continue;
+        };
+        let count_before = stored(&alone).len();
+        store.write(&writes, sync).expect("a healthy store");
+        removed_counts.push(count_before - stored(&alone).len());
+
+        // The node can crash after any of the requests.
+        assert_eq!(stored_commit_index(&store), freeing_index);
+    }
+    assert_eq!(removed_counts, [1_024, 1_024, 452]);
+    assert_eq!(useless(&alone), []);
 }
 
 #[test]

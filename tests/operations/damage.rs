@@ -358,6 +358,40 @@ fn a_queue_without_other_replicas_outlives_the_replacement_of_its_store() {
 }
 
 #[test]
+fn a_partly_unreadable_store_is_kept_for_a_queue_without_other_replicas() {
+    let mut cluster = Cluster::start_with(&[("WARREN_CLUSTER_GROUP_SIZE", "1")]);
+    publish(&cluster, 2, 0..COUNT);
+    cluster.kill(2);
+    lose_journal(&cluster, 2);
+    let log = newest(&cluster, 2, "log").expect("a store has a log");
+    damage(&log, 500);
+
+    // The node decides anew after each start.
+    for start_count in 1..=2 {
+        cluster.start_node(2);
+        await_some("the node keeps the old store", PATIENCE, || {
+            let log = cluster.log(2);
+            if log.matches("a set-aside store stays").count() == start_count {
+                Ok(())
+            } else {
+                Err("its log does not say so".to_owned())
+            }
+        });
+        cluster.kill(2);
+    }
+
+    let old_store = fs::read_dir(cluster.data(2).join("set-aside"))
+        .expect("a store was set aside")
+        .flatten()
+        .next()
+        .expect("the old store is kept")
+        .path();
+    let kept_for = fs::read_to_string(old_store.join("KEPT-FOR")).expect("it says why");
+    assert!(kept_for.contains(QUEUE), "{kept_for}");
+    cluster.finish();
+}
+
+#[test]
 fn a_node_recovers_from_a_corrupt_table_file() {
     one_of_three("table", in_file("sst", 400));
 }

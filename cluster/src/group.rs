@@ -245,6 +245,8 @@ pub struct GroupCore<M: Machine> {
     must_store_forced_recovery: bool,
     /// A failed read, for which the next poll begins a repair.
     pending_read_error: Option<Box<log::Error>>,
+    /// The index of the entry whose error of the device has last begun a repair; 0 if none has.
+    last_device_error_index: u64,
     /// The repair in progress. While there is one, the replica takes no part in Raft.
     repair: Option<Box<repair::Repair>>,
     /// The requests and answers that this replica exchanges with its peers outside of Raft, mainly

@@ -159,6 +159,7 @@ impl<M: Machine> GroupCore<M> {
             log_loss: log_loss::LogLossState::default(),
             must_store_forced_recovery: false,
             pending_read_error: None,
+            last_device_error_index: 0,
             repair: None,
             repair_exchange: RepairExchange::default(),
         };

@@ -20,6 +20,7 @@
 //! | every replica has answered that it has no copy | it is lost: see [`GroupCore::lost_entry_indexes`] and [`Machine::apply_lost_entry`] |
 //!
 //! Until then the replica waits. An entry that fails with an error of the device is never given up.
+//! If the device fails at the same entry again after a repair, the next repair begins with a pause.
 //! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al.,
 //! FAST 2018).
 //!
@@ -103,6 +104,8 @@ pub(super) struct Repair {
     /// The nodes that can have a replica. `None` until [`GroupCore::set_possible_replica_nodes`]
     /// names them.
     possible_replica_nodes: Option<Vec<NodeId>>,
+    /// The repair takes no step for this many more ticks. It still answers its peers.
+    pause_ticks_left: u64,
     ticks_without_progress: u64,
     /// The peers have been asked for what the repair needs now.
     has_asked_peers: bool,
@@ -153,6 +156,10 @@ impl Repair {
         if number == REPAIR_WRITE_NUMBER {
             self.is_write_in_flight = false;
         }
+    }
+
+    fn is_paused(&self) -> bool {
+        self.pause_ticks_left > 0
     }
 
     /// Resets the state of the finished repair step. The next step begins once this step's write is
@@ -246,13 +253,35 @@ impl<M: Machine> GroupCore<M> {
         if needs_all_live_entries {
             self.replica_state_mut().verifies_again_at = 0;
         }
+        let pause_ticks_left = self.record_device_error(error);
         self.repair = Some(Box::new(Repair {
             needs_all_live_entries,
             is_write_in_flight: true,
+            pause_ticks_left,
             ..Repair::default()
         }));
         self.submit_repair_writes(writes, out);
         Ok(())
+    }
+
+    /// Remembers the entry at which the device has failed, if `error` is of that kind. Returns for
+    /// how many ticks the repair for `error` must pause.
+    ///
+    /// A repair cannot mend every error of the device: a bad sector fails each read of a range that
+    /// crosses it, even after its entries were written anew. Without a pause, repairs would follow
+    /// each other as fast as the disk can sync.
+    fn record_device_error(&mut self, error: &log::Error) -> u64 {
+        let log::Error::UnreadableEntry { index, .. } = *error else {
+            return 0;
+        };
+        let has_failed_before = index == self.last_device_error_index;
+        self.last_device_error_index = index;
+
+        if has_failed_before {
+            REPAIR_RETRY_INTERVAL_TICKS
+        } else {
+            0
+        }
     }
 
     /// Fails with a missing-entry error if an earlier repair has postponed entries that are due to
@@ -309,6 +338,7 @@ impl<M: Machine> GroupCore<M> {
         let Some(repair) = &mut self.repair else {
             return;
         };
+        repair.pause_ticks_left = repair.pause_ticks_left.saturating_sub(1);
         repair.ticks_without_progress += 1;
 
         if repair
@@ -349,7 +379,7 @@ impl<M: Machine> GroupCore<M> {
         }
         self.poll_repair_exchange(out)?;
 
-        let Some(mut repair) = self.repair.take() else {
+        let Some(mut repair) = self.repair.take_if(|repair| !repair.is_paused()) else {
             return Ok(());
         };
         if !repair.is_snapshot_damaged && !has_unverified_entries(self.replica_state()) {

@@ -183,3 +183,33 @@ fn a_repair_after_a_restart_does_not_wait_for_entries_that_the_replica_has_remov
     world.heal();
     world.check();
 }
+
+#[test]
+fn a_repair_pauses_only_if_the_device_fails_at_the_same_entry_again() {
+    let node = NodeId(2);
+    let mut world = filled(30);
+    let fail_read = |world: &mut World, index| {
+        let error = log::Error::UnreadableEntry {
+            group: GROUP,
+            index,
+            reason: "a bad sector".into(),
+        };
+        world.event(node, Event::ReadFailed(error.into()));
+        world.settle();
+    };
+
+    for index in [10, 11] {
+        fail_read(&mut world, index);
+        assert!(!core(&mut world, node).is_repairing(), "entry {index}");
+    }
+
+    fail_read(&mut world, 11);
+    for _ in 0..10 {
+        assert!(core(&mut world, node).is_repairing());
+        world.event(node, Event::Tick);
+        world.settle();
+    }
+    assert!(!core(&mut world, node).is_repairing());
+    world.heal();
+    world.check();
+}

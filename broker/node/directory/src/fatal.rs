@@ -10,7 +10,8 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use warren_cluster::{group, log};
 use warren_host::data_dir::{
-    INCARNATION_FILE, LOG_DAMAGE_FILE, LOG_OUTDATED_FILE, store_number, store_text,
+    INCARNATION_FILE, LOG_DAMAGE_FILE, LOG_OUTDATED_FILE, REBUILD_ORDER_FILE, store_number,
+    store_text,
 };
 use warren_host::resources::free_disk_bytes;
 
@@ -78,7 +79,20 @@ pub fn stop_for_log_error(reason: &log::Error) -> ! {
         let error = Stage::restart_in_same_stage(Some(free.unwrap_or(0)));
         tracing::error!(%error, "the node cannot start again by itself");
     }
+    log_advice_for_device_error(reason);
     stop_for_store_failure(reason)
+}
+
+/// Tells the operator how to get past `error`, if it is an error of the device. The node never
+/// decides by itself that such an error will stay, because it would then give up intact data.
+pub fn log_advice_for_device_error(error: &log::Error) {
+    if let log::Error::Io(_) | log::Error::UnreadableEntry { .. } = error {
+        tracing::error!(
+            data_dir = %data_dir_text(),
+            "if the disk fails again after a start, replace it. If only some reads fail, create \
+             the file {REBUILD_ORDER_FILE} in the data directory to go on with what can be read"
+        );
+    }
 }
 
 /// Records the `cause` in `file`, so that the next start replaces the store, and restarts the

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use warren_broker::{boot, startup};
 use warren_config::{Config, EXIT_CONFIG};
-use warren_directory::fatal::{EXIT_INTERNAL_ERROR, EXIT_STORE_FAILED, EXIT_VERSION_TOO_OLD};
+use warren_directory::fatal::{self, EXIT_INTERNAL_ERROR, EXIT_STORE_FAILED, EXIT_VERSION_TOO_OLD};
 use warren_directory::stage::Stage;
 use warren_operations::node::log_level;
 
@@ -44,6 +44,9 @@ pub(super) fn main() -> ExitCode {
         }
         Err(error) => error,
     };
+    if let Some(store_error) = error.downcast_ref() {
+        fatal::log_advice_for_device_error(store_error);
+    }
     tracing::error!(reason = format!("{error:#}"), "the node cannot go on");
     ExitCode::from(exit_status(&error))
 }

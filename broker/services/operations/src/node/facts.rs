@@ -171,8 +171,14 @@ pub(super) fn cluster_size(broker: &Broker) -> ClusterSize {
     }
 }
 
-/// Whether every replica of the metadata and of the queues answers, and has its vote.
+/// Whether every replica of the metadata and of the queues answers, and has its vote. A node whose
+/// disk is sick may answer, but cannot be relied on to store a vote.
 pub async fn can_all_replicas_vote(broker: &Broker) -> bool {
+    let is_sick_peer = |node| node != broker.own_id() && broker.directory.is_disk_sick(node);
+    if broker.catalog().nodes().any(|(node, _)| is_sick_peer(node)) {
+        return false;
+    }
+
     let mut found = replicas::replicas_of_all_queues(broker).await;
     found.extend(replicas::replicas_of(broker, vec![GROUP_ID]).await);
     let voter_count = |group: GroupId| {

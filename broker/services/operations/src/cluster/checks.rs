@@ -60,8 +60,17 @@ pub async fn critical_queues(broker: &Broker) -> Vec<Arc<Queue>> {
         if !queue.replicas().contains(&own) || queue.target_replicas().len() <= 1 {
             continue;
         }
+
+        // An idle leader does not notice that a follower has left Raft for a repair.
+        let mut without_vote = vec![own];
+        for replica in replicas.get(&queue.group).into_iter().flatten() {
+            if replica.is_repairing {
+                without_vote.push(replica.node);
+            }
+        }
+
         let leader = leader_of_group(&replicas, queue.group);
-        if !leader.is_some_and(|leader| has_quorum_without(leader, &[own])) {
+        if !leader.is_some_and(|leader| has_quorum_without(leader, &without_vote)) {
             critical.push(queue.clone());
         }
     }

@@ -100,7 +100,7 @@ impl Operation for RedundancyStatus {
     }
 }
 
-/// Fails while there is any finding, or a replica that is not opened or restored yet.
+/// Fails while there is any finding, or a replica that is not opened, restored or repaired yet.
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct CheckRedundancy {}
 
@@ -132,7 +132,7 @@ impl Operation for CheckRedundancy {
         let nodes_of_unready: Vec<NodeId> = replicas
             .values()
             .flatten()
-            .filter(|replica| replica.may_have_lost_log)
+            .filter(|replica| replica.may_have_lost_log || replica.is_repairing)
             .map(|replica| replica.node)
             .collect();
         if nodes_of_unready.is_empty() {
@@ -141,7 +141,7 @@ impl Operation for CheckRedundancy {
 
         let count = nodes_of_unready.len();
         let nodes = names_of(broker, BTreeSet::from_iter(nodes_of_unready));
-        let text = format!("Replicas yet to be opened or restored: {count}, on {nodes}");
+        let text = format!("Replicas yet to be opened, restored or repaired: {count}, on {nodes}");
         Err(Failure::new(Cause::Unavailable, text))
     }
 }

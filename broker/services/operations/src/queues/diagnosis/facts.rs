@@ -41,6 +41,8 @@ pub(in crate::queues) struct Facts<'a> {
     pub(in crate::queues) has_leader: bool,
     /// The nodes that have a replica and do not answer.
     pub(in crate::queues) missing_nodes: Vec<String>,
+    /// The nodes whose replica cannot read a part of its log, and has left Raft to repair it.
+    pub(in crate::queues) repairing_nodes: Vec<String>,
     /// The nodes whose clients the leader cannot serve.
     pub(in crate::queues) cut_off_nodes: Vec<String>,
 

@@ -70,6 +70,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     }
 
     findings.extend(missing_replicas(facts));
+    findings.extend(repairing_replicas(facts));
     findings.extend(stuck_dead_letters(facts));
     findings.extend(failing_move(facts));
     findings
@@ -235,4 +236,18 @@ fn missing_replicas(facts: &Facts<'_>) -> Option<Finding> {
         "{nodes} has a replica and does not answer; the other replicas continue without it"
     ));
     Some(Finding::marked(Attention::Degraded, row))
+}
+
+/// The finding for a queue that works without the replicas that are being repaired.
+fn repairing_replicas(facts: &Facts<'_>) -> Option<Finding> {
+    if facts.repairing_nodes.is_empty() {
+        return None;
+    }
+    let nodes = facts.repairing_nodes.join(", ");
+    let finding = format!(
+        "{nodes} cannot read a part of its log, and repairs it; the other replicas continue \
+         without it"
+    );
+    let advice = "If this lasts, see that node's log and check its disk";
+    Some(FindingRow::warning(finding).with_advice(advice).into())
 }

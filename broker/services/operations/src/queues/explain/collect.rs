@@ -66,6 +66,11 @@ fn add_replicas(facts: &mut Facts<'_>, broker: &Broker, queue: &Queue, replicas:
             facts.missing_nodes.push(broker.name_of(*node));
         }
     }
+    for replica in replicas {
+        if replica.is_repairing {
+            facts.repairing_nodes.push(broker.name_of(replica.node));
+        }
+    }
     for (node, active) in broker.alarms.nodes_with_alarms() {
         let node = broker.name_of(node);
         facts

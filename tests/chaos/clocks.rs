@@ -6,14 +6,15 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use warren_tests::amqp::fallible::{Connection, Event};
 use warren_tests::amqp::wire::Properties;
 use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
 use warren_tests::load::{Load, declare};
+
+use crate::shims;
 
 const QUEUES: [(&str, &str); 2] = [("clocks.quorum", "quorum"), ("clocks.classic", "classic")];
 const PROGRESS: u64 = 100;
@@ -32,21 +33,10 @@ struct Clocks {
 
 impl Clocks {
     fn new(cluster: &Cluster) -> Self {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/clock.c");
         let clocks = Self {
             files: std::array::from_fn(|node| cluster.path(node).join("clock")),
-            shim: cluster.path(0).join("clock.so"),
+            shim: shims::build(cluster, "clock"),
         };
-        let compiler = std::env::var("WARREN_TEST_CC").unwrap_or_else(|_| "cc".to_owned());
-        let status = Command::new(compiler)
-            .arg("-std=gnu23")
-            .args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"])
-            .args([&clocks.shim, &source])
-            .status();
-        assert!(
-            status.as_ref().is_ok_and(|status| status.success()),
-            "{status:?}"
-        );
         for node in 0..NODES {
             clocks.set(node, 0);
         }

@@ -7,3 +7,5 @@
 
 mod clocks;
 mod disks;
+mod sectors;
+mod shims;

@@ -19,7 +19,8 @@
 //! | every replica has answered that it lacks the same parts | only those are lost: see [`partial`] |
 //! | every replica has answered that it has no copy | it is lost: see [`GroupCore::lost_entry_indexes`] and [`Machine::apply_lost_entry`] |
 //!
-//! Until then the replica waits. An entry that fails with an error of the device is never given up.
+//! Until then the replica waits. It gives nothing up before the peers have answered
+//! [twice](losses). An entry that fails with an error of the device is never given up.
 //! If the device fails at the same entry again after a repair, the next repair begins with a pause.
 //! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al.,
 //! FAST 2018).
@@ -29,12 +30,13 @@
 //! and ends with one synced write. A *shared body* is a large message body that the store keeps
 //! once for all groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use raft::eraftpb::EntryType;
 use warren_proto::transport::{LogPosition, RepairRequest};
 
+use self::losses::Loss;
 pub(super) use self::partial::EntryContent;
 pub(super) use self::peers::{RepairExchange, first_repair_nonce};
 use self::remedy::Remedy;
@@ -50,6 +52,7 @@ use crate::log::bodies::BodyKey;
 use crate::log::{self, LogEntry, ReplicaState, Write};
 use crate::machine::Machine;
 
+mod losses;
 mod partial;
 mod peers;
 mod remedy;
@@ -104,6 +107,9 @@ pub(super) struct Repair {
     /// The nodes that can have a replica. `None` until [`GroupCore::set_possible_replica_nodes`]
     /// names them.
     possible_replica_nodes: Option<Vec<NodeId>>,
+    /// The losses that earlier answers of the peers have shown, since the last step that has
+    /// advanced the repair.
+    suspected_losses: BTreeSet<Loss>,
     /// The repair takes no step for this many more ticks. It still answers its peers.
     pause_ticks_left: u64,
     ticks_without_progress: u64,
@@ -166,6 +172,7 @@ impl Repair {
     /// persisted.
     fn finish_step(&mut self) {
         self.unreadable_entries.clear();
+        self.suspected_losses.clear();
         self.is_write_in_flight = true;
         self.has_asked_peers = false;
         self.ticks_without_progress = 0;
@@ -196,7 +203,12 @@ impl<M: Machine> GroupCore<M> {
     /// Until this is called, the repair declares no entry lost, because the members that its log
     /// names may be outdated.
     pub fn set_possible_replica_nodes(&mut self, holders: Vec<NodeId>) {
-        if let Some(repair) = &mut self.repair {
+        let Some(repair) = &mut self.repair else {
+            return;
+        };
+        if repair.possible_replica_nodes.as_ref() != Some(&holders) {
+            // A node that has left the list may have passed its copies on.
+            repair.suspected_losses.clear();
             repair.possible_replica_nodes = Some(holders);
         }
     }
@@ -353,6 +365,7 @@ impl<M: Machine> GroupCore<M> {
                  the guide on recovery"
             );
             repair.snapshot_download = None;
+            repair.suspected_losses.clear();
             self.repair_exchange.answers.clear();
         }
         if repair
@@ -603,6 +616,8 @@ impl<M: Machine> GroupCore<M> {
         let Some(&first_unreadable_index) = repair.unreadable_entries.keys().next() else {
             return Ok(RepairStepResult::Advanced);
         };
+
+        self.ask_again_about_new_losses(repair);
 
         // Damage that was reported since the last step can lie before the known unreadable entries.
         let are_earlier_entries_verified =

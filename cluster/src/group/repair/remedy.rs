@@ -140,8 +140,8 @@ impl<M: Machine> GroupCore<M> {
     ) -> Remedy {
         let lacks_entry = |answer: &RepairAnswer| answer.absent.contains(&index);
         // A read that has failed with an error of the device may succeed later.
-        let is_lost = cause != UnreadableCause::IoError
-            && self.have_all_possible_replicas_answered(repair, lacks_entry);
+        let is_lost =
+            cause != UnreadableCause::IoError && self.is_absent_from_all_peers(repair, index);
 
         if index <= self.applied_index {
             let mut answers = self.repair_exchange.answers.values();
@@ -181,6 +181,12 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
+    /// Whether each other node that can have a replica has answered that it lacks the entry at
+    /// `index`.
+    pub(super) fn is_absent_from_all_peers(&self, repair: &Repair, index: u64) -> bool {
+        self.have_all_possible_replicas_answered(repair, |answer| answer.absent.contains(&index))
+    }
+
     /// Whether each of `nodes`, apart from this one, has given an answer that passes `test`.
     fn have_all_answered<'a>(
         &self,
@@ -206,7 +212,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether the answers prove that this log's entry at `index` is not committed: a later leader
     /// has replaced it, or nobody can read it and too few voters ever had it.
-    fn is_proven_uncommitted(&self, index: u64) -> bool {
+    pub(super) fn is_proven_uncommitted(&self, index: u64) -> bool {
         if index <= self.replica_state().commit {
             return false;
         }

@@ -69,6 +69,8 @@ impl<M: Machine> GroupCore<M> {
             repair.start_download(peer);
             return Ok(RepairStepResult::WaitingForPeers);
         }
+
+        self.ask_again_about_new_losses(repair);
         if !self.must_rebuild_machine(repair) {
             return Ok(RepairStepResult::WaitingForPeers);
         }
@@ -94,7 +96,7 @@ impl<M: Machine> GroupCore<M> {
     /// Whether this replica must rebuild its state machine from its stored entries. That is so if
     /// all nodes that can have a replica have answered, and this one has the most up-to-date log of
     /// those whose snapshots are damaged. The higher node id breaks a tie.
-    fn must_rebuild_machine(&self, repair: &Repair) -> bool {
+    pub(super) fn must_rebuild_machine(&self, repair: &Repair) -> bool {
         let local_rank = (self.stored_log_end(), self.node);
         self.have_all_possible_replicas_answered(repair, |answer| {
             let Some(log) = &answer.log else {

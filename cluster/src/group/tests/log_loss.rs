@@ -12,7 +12,7 @@ fn new_group(seed: u64) -> World {
 }
 
 impl World {
-    fn lose_disk(&mut self, node: NodeId) {
+    pub(super) fn lose_disk(&mut self, node: NodeId) {
         self.crash(node);
         // A peer link never delivers messages of an old incarnation after those of a new one.
         self.packets.retain(|(from, ..)| *from != node);

@@ -98,6 +98,109 @@ fn an_entry_is_not_given_up_while_a_node_that_may_have_it_is_down() {
     }
 }
 
+/// The node that has the only intact copy at first.
+const SOURCE: NodeId = NodeId(1);
+/// The node with the damaged record.
+const DAMAGED: NodeId = NodeId(2);
+/// The node that gets a copy after it has answered that it has none.
+const LATECOMER: NodeId = NodeId(3);
+
+/// Returns groups in which [`DAMAGED`] has an outdated answer from [`LATECOMER`], which is down,
+/// and none from [`SOURCE`]. They differ in the damaged record: an applied entry, an entry that is
+/// yet to be applied, and the snapshot.
+fn worlds_with_an_outdated_answer() -> [(RecordId, World); 3] {
+    [Some(2), Some(30), None].map(|index| {
+        let mut world = filled(0);
+        world.crash(LATECOMER);
+        for number in 0..30 {
+            assert!(world.propose(2 * number));
+            world.settle();
+        }
+        let record = match index {
+            Some(index) => RecordId::Entry(GROUP, 0, index),
+            None => {
+                // Only a compacted log needs its snapshot.
+                core(&mut world, DAMAGED).request_space_reclaim(true);
+                world.poll(DAMAGED);
+                world.settle();
+                snapshot_of(&mut world, DAMAGED)
+            }
+        };
+
+        world.crash(SOURCE);
+        world.open(LATECOMER);
+        rot(&mut world, DAMAGED, record);
+        run(&mut world);
+        assert!(world.core(DAMAGED).is_repairing(), "{record:?}");
+
+        world.open(SOURCE);
+        for _ in 0..100 {
+            for node in [SOURCE, LATECOMER] {
+                world.event(node, Event::Tick);
+            }
+            world.settle_but(DAMAGED);
+        }
+        assert_eq!(world.core(LATECOMER).machine().payloads.len(), 30);
+        world.crash(LATECOMER);
+        (record, world)
+    })
+}
+
+#[test]
+fn nothing_is_given_up_because_its_source_has_left_the_group() {
+    for (record, mut world) in worlds_with_an_outdated_answer() {
+        world.crash(SOURCE);
+        core(&mut world, DAMAGED).set_possible_replica_nodes(vec![DAMAGED, LATECOMER]);
+        world.event(DAMAGED, Event::Tick);
+        world.settle();
+        assert!(world.core(DAMAGED).is_repairing(), "{record:?}");
+
+        world.heal();
+        world.check();
+    }
+}
+
+#[test]
+fn nothing_is_given_up_because_its_source_has_lost_its_disk() {
+    for (record, mut world) in worlds_with_an_outdated_answer() {
+        world.may_have_lost_log = true;
+        world.lose_disk(SOURCE);
+        world.open(SOURCE);
+        run(&mut world);
+        assert!(world.core(DAMAGED).is_repairing(), "{record:?}");
+
+        world.heal();
+        world.check();
+    }
+}
+
+#[test]
+fn the_peers_are_asked_twice_anew_when_the_list_of_nodes_changes() {
+    let mut world = filled(30);
+    world.crash(SOURCE);
+    for node in [DAMAGED, LATECOMER] {
+        rot(&mut world, node, RecordId::Entry(GROUP, 0, 2));
+    }
+    world.settle();
+    let tick_with_list = |world: &mut World, nodes: &[NodeId]| {
+        core(world, DAMAGED).set_possible_replica_nodes(nodes.to_vec());
+        world.event(DAMAGED, Event::Tick);
+    };
+
+    // The first answer shows a loss, and the second one arrives under a longer list.
+    tick_with_list(&mut world, &[DAMAGED, LATECOMER]);
+    tick_with_list(&mut world, &NODES);
+    world.settle();
+
+    world.crash(LATECOMER);
+    tick_with_list(&mut world, &[DAMAGED, LATECOMER]);
+    world.settle();
+    assert!(world.core(DAMAGED).is_repairing());
+
+    world.heal();
+    world.check();
+}
+
 #[test]
 fn what_no_replica_has_costs_only_itself() {
     for (index, values, lost) in [(2, 30, vec![2]), (30, 29, Vec::new())] {

@@ -68,7 +68,7 @@ pub fn find_remote_copies(
         let mut applied_indexes = Vec::new();
         for &node in queue.replicas().iter().filter(|node| **node != asking_node) {
             let applied = describe_replica(queue.group, node)
-                .filter(is_intact)
+                .filter(Replica::is_intact)
                 .and_then(|replica| replica.applied);
             let Some(applied) = applied else {
                 let name = catalog
@@ -88,11 +88,6 @@ pub fn find_remote_copies(
     }
     copies.sort_unstable_by_key(|copies| copies.group);
     Ok(copies)
-}
-
-/// Whether the replica has every applied entry that its queue still needs.
-fn is_intact(replica: &Replica) -> bool {
-    !replica.may_have_lost_log && !replica.is_repairing && !replica.has_deferred_entries
 }
 
 /// Whether all nodes but `asking_node` have finished verifying their stores. `verdict_of` returns a

@@ -170,6 +170,16 @@ impl Replica {
             .max_by_key(|replica| replica.applied)
     }
 
+    /// Whether this replica is open, and is neither being restored nor being repaired.
+    pub fn has_vote(&self) -> bool {
+        !self.may_have_lost_log && !self.is_repairing
+    }
+
+    /// Whether this replica has its vote, and every applied entry that its queue still needs.
+    pub fn is_intact(&self) -> bool {
+        self.has_vote() && !self.has_deferred_entries
+    }
+
     /// Whether a forced recovery, after the loss of the majority, could continue the group from
     /// this replica.
     pub fn can_be_recovery_survivor(&self) -> bool {

@@ -132,7 +132,7 @@ impl Operation for CheckRedundancy {
         let nodes_of_unready: Vec<NodeId> = replicas
             .values()
             .flatten()
-            .filter(|replica| replica.may_have_lost_log || replica.is_repairing)
+            .filter(|replica| !replica.is_intact())
             .map(|replica| replica.node)
             .collect();
         if nodes_of_unready.is_empty() {

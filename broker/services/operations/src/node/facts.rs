@@ -183,9 +183,7 @@ pub async fn can_all_replicas_vote(broker: &Broker) -> bool {
     found.extend(replicas::replicas_of(broker, vec![GROUP_ID]).await);
     let voter_count = |group: GroupId| {
         let replicas = found.get(&group).into_iter().flatten();
-        replicas
-            .filter(|replica| !replica.may_have_lost_log && !replica.is_repairing)
-            .count()
+        replicas.filter(|replica| replica.has_vote()).count()
     };
 
     let catalog = broker.catalog();

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use warren_tests::amqp::fallible::{Connection, Event, Tags};
-use warren_tests::cluster::{Cluster, NODES, PATIENCE, await_some, name};
+use warren_tests::cluster::{Cluster, NODES, PATIENCE, STORE_FAILED, await_some, name};
 use warren_tests::load::{Load, open, publish, publisher, take_each_once};
 
 const QUEUE: &str = "disks";
@@ -17,8 +17,6 @@ const SIZE_MIB: u64 = 400;
 /// A disk size with room for the writes still in flight when an alarm blocks publishers running at
 /// full speed.
 const LARGE_MIB: u64 = 2_048;
-/// The exit status of a node whose store failed.
-const STORE_FAILED: i32 = 74;
 /// Confirms that each publisher must receive before the test moves to its next step.
 const PROGRESS: u64 = 100;
 

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
-use warren_tests::cluster::{Cluster, PATIENCE, await_some, name};
+use warren_tests::cluster::{Cluster, PATIENCE, STORE_FAILED, await_some, name};
 use warren_tests::load::{cluster_with, open, publish, publisher, take_each_once};
 
 use crate::shims;
@@ -19,8 +19,6 @@ const COUNT: u64 = 500;
 const BODY_LEN: usize = 400;
 /// The node with the bad sector.
 const VICTIM: usize = 2;
-/// The exit status of a node whose store failed.
-const STORE_FAILED: i32 = 74;
 
 /// Where in the table the bad sector is.
 enum Place {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use warren_perf::check::history::{History, PublishAttempt};
 use warren_tests::amqp::fallible::{Connection, Event};
-use warren_tests::cluster::{Cluster, PATIENCE, await_some, name, pause};
+use warren_tests::cluster::{Cluster, PATIENCE, STORE_FAILED, await_some, name, pause};
 use warren_tests::load::{assert_kept, body, take_until_empty};
 
 const QUEUE: &str = "damaged";
@@ -411,7 +411,7 @@ fn a_node_whose_store_is_damaged_again_and_again_stops() {
     damage(&mut cluster);
     let failed = cluster.refused(2, &[]);
     assert!(
-        failed.status.code() == Some(74) && failed.log.contains("replaced 3 times"),
+        failed.status.code() == Some(STORE_FAILED) && failed.log.contains("replaced 3 times"),
         "{}",
         failed.log
     );

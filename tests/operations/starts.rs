@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use warren_tests::amqp::fallible::{Connection, Event};
-use warren_tests::cluster::{Cluster, Failed, PATIENCE, await_some, name};
+use warren_tests::cluster::{Cluster, Failed, PATIENCE, STORE_FAILED, await_some, name};
 
 const QUEUE: &str = "starts";
 /// The misconfigured node.
@@ -400,7 +400,7 @@ fn a_vanished_store_stops_a_single_node_and_is_restored_in_a_larger_cluster() {
         &["has vanished", "rebuild"],
     );
     fs::create_dir(data.join("log")).expect("the refused start has made no store");
-    assert_eq!(cluster.refused(0, &[]).status.code(), Some(74));
+    assert_eq!(cluster.refused(0, &[]).status.code(), Some(STORE_FAILED));
     fs::write(data.join("rebuild"), "").expect("the directory can be written");
     cluster.start_node(0);
     // The first node's configuration still names no other node.

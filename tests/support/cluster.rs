@@ -44,6 +44,8 @@ const PAUSE: Duration = Duration::from_millis(25);
 /// theirs from 32,768 up.
 const PORTS: Range<u16> = 16_000..26_000;
 const PORTS_EACH: u16 = 20;
+/// The exit status of a node whose store failed.
+pub const STORE_FAILED: i32 = 74;
 /// The secret in the nodes' configuration files.
 pub const SECRET: &str = "the secret of a cluster under test";
 

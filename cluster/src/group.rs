@@ -437,6 +437,9 @@ impl<M: Machine> GroupCore<M> {
         let Some(content) = EntryContent::decode(&entry.data) else {
             return Ok(None);
         };
+        if content.stands_for_lost_entry() {
+            return Ok(None);
+        }
         Ok(Some(EntryPayload {
             time_ms: content.time_ms,
             data: entry.data.slice_ref(content.payload),
@@ -575,9 +578,13 @@ impl<M: Machine> GroupCore<M> {
             Event::PeerDown(peer) => self.handle_peer_down(peer),
             Event::PeerUp(peer) => {
                 self.unreachable_peers.retain(|node| *node != peer);
+                self.forget_suspected_losses();
                 self.probe_peer(peer);
             }
-            Event::PeerLinkReset(peer) => self.probe_peer(peer),
+            Event::PeerLinkReset(peer) => {
+                self.forget_suspected_losses();
+                self.probe_peer(peer);
+            }
             Event::SickNodes(nodes) => self.set_sick_nodes(nodes),
             Event::Campaign => {
                 if !self.should_campaign_last() {

@@ -73,6 +73,9 @@ pub trait Machine: 'static {
 
     /// Is called instead of [`Machine::apply`] for the entry at `index` if no replica has a copy of
     /// it left. The entries that follow were proposed for a machine that had applied it.
+    ///
+    /// While a lost snapshot is rebuilt from entries, this is called at each gap in them, with the
+    /// snapshot's index. The entry at that index may then be intact, and be applied too.
     fn apply_lost_entry(&mut self, _index: u64) {}
 
     /// Is called instead of [`Machine::apply`] for a damaged entry. The parts of its message bodies

@@ -25,7 +25,7 @@ use super::codec::EntryId;
 use super::compaction::restore_machine;
 use super::entry::{self, INTERNAL_ENTRY_VERSION};
 use super::ready::apply_content;
-use super::{Effect, EntryContent, Error, GroupCore, check_version_supported, repair};
+use super::{Effect, EntryContent, Error, GroupCore, check_version_supported};
 use crate::log::{LogEntry, LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::version::FormatVersions;
@@ -202,7 +202,7 @@ pub(super) fn replay_entry<M: Machine>(
     if content.version != INTERNAL_ENTRY_VERSION {
         check_version_supported(group, index, content.version, versions)?;
         apply_content(machine, EntryId { index, term }, &content, &mut Vec::new());
-    } else if content.payload == repair::LOST_ENTRY_PAYLOAD {
+    } else if content.stands_for_lost_entry() {
         machine.apply_lost_entry(index);
     }
     Ok(())

@@ -17,9 +17,7 @@ use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use super::codec::{self, EntryId};
 use super::entry::{self, INTERNAL_ENTRY_VERSION};
 use super::storage::CacheRetention;
-use super::{
-    Effect, EntryContent, Error, GroupCore, check_version_supported, repair, salvage, terms,
-};
+use super::{Effect, EntryContent, Error, GroupCore, check_version_supported, salvage, terms};
 use crate::NodeId;
 use crate::log::{LogEntry, Write};
 use crate::machine::{Machine, Meta};
@@ -560,7 +558,7 @@ impl<M: Machine> GroupCore<M> {
 
         if content.version != INTERNAL_ENTRY_VERSION {
             self.apply_to_machine(entry, content)?;
-        } else if content.payload == repair::LOST_ENTRY_PAYLOAD {
+        } else if content.stands_for_lost_entry() {
             self.machine.apply_lost_entry(entry.index);
         } else {
             self.apply_readmission(content.payload, out);

@@ -19,7 +19,7 @@
 //! | every replica has answered that it lacks the same parts | only those are lost: see [`partial`] |
 //! | every replica has answered that it has no copy | it is lost: see [`GroupCore::lost_entry_indexes`] and [`Machine::apply_lost_entry`] |
 //!
-//! Until then the replica waits. It gives nothing up before the peers have answered
+//! Until then the replica waits. It acts on a loss only if the peers' answers show it
 //! [twice](losses). An entry that fails with an error of the device is never given up.
 //! If the device fails at the same entry again after a repair, the next repair begins with a pause.
 //! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al.,
@@ -56,6 +56,7 @@ mod losses;
 mod partial;
 mod peers;
 mod remedy;
+mod scan;
 mod shared_bodies;
 mod snapshot;
 
@@ -65,7 +66,7 @@ const REPAIR_WRITE_NUMBER: u64 = u64::MAX - 1;
 
 /// The payload of the internal entry that takes the place of one that was lost before it was
 /// applied.
-pub(super) const LOST_ENTRY_PAYLOAD: &[u8] = &[2];
+const LOST_ENTRY_PAYLOAD: &[u8] = &[2];
 
 /// After a damaged entry, this many following entries are verified too, because damage often spans
 /// several.
@@ -110,6 +111,9 @@ pub(super) struct Repair {
     /// The losses that earlier answers of the peers have shown, since the last step that has
     /// advanced the repair.
     suspected_losses: BTreeSet<Loss>,
+    /// Where the peers' [scan] of their logs goes on. `None` unless the replica must rebuild its
+    /// machine.
+    next_index_to_scan: Option<u64>,
     /// The repair takes no step for this many more ticks. It still answers its peers.
     pause_ticks_left: u64,
     ticks_without_progress: u64,
@@ -209,6 +213,7 @@ impl<M: Machine> GroupCore<M> {
         if repair.possible_replica_nodes.as_ref() != Some(&holders) {
             // A node that has left the list may have passed its copies on.
             repair.suspected_losses.clear();
+            repair.next_index_to_scan = None;
             repair.possible_replica_nodes = Some(holders);
         }
     }
@@ -365,7 +370,6 @@ impl<M: Machine> GroupCore<M> {
                  the guide on recovery"
             );
             repair.snapshot_download = None;
-            repair.suspected_losses.clear();
             self.repair_exchange.answers.clear();
         }
         if repair
@@ -439,8 +443,8 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Asks the peers for the entries that cannot be read, and for the next chunk of a snapshot
-    /// that is being fetched.
+    /// Asks the peers for the entries that cannot be read, for the next chunk of a snapshot that is
+    /// being fetched, and for the next part of a scan.
     fn request_repair_from_peers(&self, repair: &mut Repair, out: &mut Vec<Effect<M::Effect>>) {
         repair.has_asked_peers = true;
         // The previous reservation is released only now, when the bodies that it has fetched are
@@ -465,6 +469,7 @@ impl<M: Machine> GroupCore<M> {
             request.offer = download.snapshot_index;
             request.chunk = download.chunks.len() as u32;
         }
+        request.scan = self.indexes_to_scan(repair);
         self.broadcast_repair_request(request, out);
     }
 
@@ -617,14 +622,18 @@ impl<M: Machine> GroupCore<M> {
             return Ok(RepairStepResult::Advanced);
         };
 
-        self.ask_again_about_new_losses(repair);
-
         // Damage that was reported since the last step can lie before the known unreadable entries.
         let are_earlier_entries_verified =
             first_unreadable_index == self.replica_state().unverified_start;
+        let new_losses = self.new_entry_losses(repair);
         let mut result = RepairStepResult::WaitingForPeers;
         let mut is_blocked = false;
         for (index, cause) in repair.unreadable_entries.clone() {
+            if new_losses.contains(&Loss::Entry(index)) {
+                is_blocked = true;
+                continue;
+            }
+
             match self.choose_remedy(repair, index, cause, is_blocked) {
                 Remedy::StoreCopy(entry) => self.store_repaired_entry(index, entry, writes),
                 Remedy::RemoveFreed => self.remove_applied_entry(index, writes),
@@ -662,6 +671,8 @@ impl<M: Machine> GroupCore<M> {
                 self.replica_state_mut().unverified_start = index + 1;
             }
         }
+
+        self.suspect_losses(repair, new_losses);
         Ok(result)
     }
 

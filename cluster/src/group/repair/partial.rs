@@ -50,6 +50,11 @@ impl<'a> EntryContent<'a> {
         })
     }
 
+    /// Whether this entry takes the place of one that was lost before it was applied.
+    pub(in crate::group) fn stands_for_lost_entry(&self) -> bool {
+        self.version == INTERNAL_ENTRY_VERSION && self.payload == super::LOST_ENTRY_PAYLOAD
+    }
+
     /// Decodes the `fields` after the tag of a partial entry. Returns `None` if they are cut short.
     fn decode_partial(time_ms: u64, mut fields: &'a [u8]) -> Option<Self> {
         let version = fields.try_get_u16_le().ok()?;

@@ -1,6 +1,7 @@
 //! The requests that replicas send each other outside of Raft, and the answers. A request asks for
-//! copies of entries or for a snapshot chunk, and every answer has a summary of the peer's log. An
-//! empty request asks for only that summary. The *remains* of a damaged entry are its intact parts.
+//! copies of entries, for a [scan](super::scan) or for a snapshot chunk, and every answer has a
+//! summary of the peer's log. An empty request asks for only that summary. The *remains* of a
+//! damaged entry are its intact parts.
 //!
 //! The requests serve a repair, a replica that would [discard](crate::group::discard) its log, and
 //! a group in which a majority has a [salvaged](crate::group::salvage) log. Salvaged replicas have
@@ -145,6 +146,16 @@ impl RepairExchange {
     }
 }
 
+/// Decodes an entry that a peer has sent. Returns `None` if it is of an unknown kind.
+pub(super) fn decode_entry(entry: &wire::LogEntry) -> Option<LogEntry> {
+    Some(LogEntry {
+        index: entry.index,
+        term: entry.term,
+        kind: entry.kind.try_into().ok()?,
+        data: entry.data.clone(),
+    })
+}
+
 /// Decodes the copy of an entry that a peer has sent for a repair. `holes` are its damaged byte
 /// ranges. Returns `None` if it is not the `wanted` entry, or is of an unknown kind.
 fn decode_entry_copy(
@@ -155,12 +166,7 @@ fn decode_entry_copy(
     if entry.index != wanted.index || entry.term != wanted.term {
         return None;
     }
-    let entry = LogEntry {
-        index: entry.index,
-        term: entry.term,
-        kind: entry.kind.try_into().ok()?,
-        data: entry.data.clone(),
-    };
+    let entry = decode_entry(entry)?;
     let damaged_ranges = holes
         .iter()
         .map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize)
@@ -285,7 +291,7 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Builds the answer to `request`: about [`REPAIR_STEP_BYTES`] of the wanted entries, the
-    /// summary of this log, and a snapshot chunk if this replica is asked for one.
+    /// summary of this log, and a scan or a snapshot chunk if this replica is asked for one.
     fn answer_repair_request(&mut self, request: &RepairRequest) -> Result<RepairAnswer, Error> {
         let mut answer = RepairAnswer {
             from: self.node.get(),
@@ -299,6 +305,10 @@ impl<M: Machine> GroupCore<M> {
                 break;
             }
             bytes += self.add_entry_to_answer(*wanted, &mut answer)?;
+        }
+
+        if let Some(wanted) = request.scan {
+            answer.scan = Some(self.scan_log(wanted)?);
         }
 
         let log = self.log_summary();

@@ -113,6 +113,18 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
+    /// Whether the current answers would let the repair give up the unreadable entry at `index`,
+    /// unless it can be put together from damaged copies.
+    pub(super) fn would_give_up(
+        &self,
+        repair: &Repair,
+        index: u64,
+        cause: UnreadableCause,
+    ) -> bool {
+        let remedy = self.choose_remedy_without_copy(repair, index, cause);
+        remedy.loses_entry() || matches!(remedy, Remedy::Truncate)
+    }
+
     /// Chooses the remedy for an entry of which the undamaged `copy` is available. That copy may be
     /// a partial entry.
     fn choose_remedy_with_copy(&self, copy: LogEntry, is_blocked: bool) -> Remedy {
@@ -140,8 +152,8 @@ impl<M: Machine> GroupCore<M> {
     ) -> Remedy {
         let lacks_entry = |answer: &RepairAnswer| answer.absent.contains(&index);
         // A read that has failed with an error of the device may succeed later.
-        let is_lost =
-            cause != UnreadableCause::IoError && self.is_absent_from_all_peers(repair, index);
+        let is_lost = cause != UnreadableCause::IoError
+            && self.have_all_possible_replicas_answered(repair, lacks_entry);
 
         if index <= self.applied_index {
             let mut answers = self.repair_exchange.answers.values();
@@ -181,12 +193,6 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether each other node that can have a replica has answered that it lacks the entry at
-    /// `index`.
-    pub(super) fn is_absent_from_all_peers(&self, repair: &Repair, index: u64) -> bool {
-        self.have_all_possible_replicas_answered(repair, |answer| answer.absent.contains(&index))
-    }
-
     /// Whether each of `nodes`, apart from this one, has given an answer that passes `test`.
     fn have_all_answered<'a>(
         &self,
@@ -212,7 +218,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether the answers prove that this log's entry at `index` is not committed: a later leader
     /// has replaced it, or nobody can read it and too few voters ever had it.
-    pub(super) fn is_proven_uncommitted(&self, index: u64) -> bool {
+    fn is_proven_uncommitted(&self, index: u64) -> bool {
         if index <= self.replica_state().commit {
             return false;
         }

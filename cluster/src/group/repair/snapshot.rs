@@ -1,9 +1,12 @@
 //! Gives a repairing replica a new machine, because its snapshot is damaged or it cannot apply an
 //! entry. The machine comes from a peer's snapshot, or as a last resort from the stored entries.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use warren_proto::transport::LogSummary;
 
+use super::losses::Loss;
 use super::{Repair, RepairStepResult};
 use crate::NodeId;
 use crate::group::compaction::{restore_from_chunks, uncovered_ranges};
@@ -33,6 +36,7 @@ impl Repair {
                 snapshot_index: 0,
                 chunks: Vec::new(),
             });
+            self.next_index_to_scan = None;
             self.has_asked_peers = false;
         }
     }
@@ -55,7 +59,7 @@ impl<M: Machine> GroupCore<M> {
 
     /// Takes the next step towards replacing a damaged snapshot: starts a download from a peer that
     /// has a usable one. If no replica has one, the replica with the most up-to-date log rebuilds
-    /// its machine from the entries that it still has.
+    /// its machine from the entries that it or [its peers](super::scan) still have.
     pub(super) fn replace_damaged_snapshot(
         &mut self,
         repair: &mut Repair,
@@ -69,9 +73,14 @@ impl<M: Machine> GroupCore<M> {
             repair.start_download(peer);
             return Ok(RepairStepResult::WaitingForPeers);
         }
-
-        self.ask_again_about_new_losses(repair);
         if !self.must_rebuild_machine(repair) {
+            return Ok(RepairStepResult::WaitingForPeers);
+        }
+        if !self.has_collected_entries(repair) {
+            return self.collect_entries(repair, writes);
+        }
+        if !repair.has_suspected(Loss::Snapshot) {
+            self.suspect_losses(repair, BTreeSet::from([Loss::Snapshot]));
             return Ok(RepairStepResult::WaitingForPeers);
         }
 
@@ -96,7 +105,7 @@ impl<M: Machine> GroupCore<M> {
     /// Whether this replica must rebuild its state machine from its stored entries. That is so if
     /// all nodes that can have a replica have answered, and this one has the most up-to-date log of
     /// those whose snapshots are damaged. The higher node id breaks a tie.
-    pub(super) fn must_rebuild_machine(&self, repair: &Repair) -> bool {
+    fn must_rebuild_machine(&self, repair: &Repair) -> bool {
         let local_rank = (self.stored_log_end(), self.node);
         self.have_all_possible_replicas_answered(repair, |answer| {
             let Some(log) = &answer.log else {
@@ -109,16 +118,12 @@ impl<M: Machine> GroupCore<M> {
     /// Applies the stored entries that the damaged snapshot had covered to the empty machine, and
     /// tells the machine wherever entries are missing or corrupt.
     fn replay_stored_entries(&mut self) -> Result<(), Error> {
-        let store = self.raw_node.store().log_store().clone();
-        let generation = self.replica_state().generation;
         let snapshot_index = self.replica_state().snapshot_index;
 
         let mut next_index = 1;
         while next_index <= snapshot_index {
-            // A size limit of 0 reads only the first stored entry of the range.
-            let indexes = next_index..snapshot_index + 1;
-            let next_entry = match store.entries(self.group, generation, indexes, 0) {
-                Ok(mut entries) => entries.pop(),
+            let next_entry = match self.first_stored_entry(next_index..snapshot_index + 1) {
+                Ok(entry) => entry,
                 Err(log::Error::CorruptEntry { index, .. }) => {
                     self.machine.apply_lost_entry(snapshot_index);
                     next_index = index + 1;
@@ -249,6 +254,7 @@ impl<M: Machine> GroupCore<M> {
         self.truncate_after(last_index, writes)?;
         self.mark_unverified(old_snapshot_index.min(applied) + 1..splice_index + 1);
         repair.is_snapshot_damaged = false;
+        repair.next_index_to_scan = None;
         out.push(Effect::MembersChanged);
         out.push(Effect::SnapshotRestored);
         Ok(())

@@ -52,6 +52,21 @@ fn run(world: &mut World) {
     }
 }
 
+/// Restarts a node without a loss of writes.
+fn restart(world: &mut World, node: NodeId) {
+    let store = &world.replicas[&node].store;
+    store.write(&[], true).expect("a healthy store");
+    world.crash(node);
+    world.open(node);
+}
+
+/// Makes a replica take a snapshot, and remove the entries that its machine no longer needs.
+fn compact(world: &mut World, node: NodeId) {
+    core(world, node).request_space_reclaim(true);
+    world.poll(node);
+    world.settle();
+}
+
 fn snapshot_of(world: &mut World, node: NodeId) -> RecordId {
     RecordId::Chunk(GROUP, 0, core(world, node).status().snapshot_index, 0)
 }
@@ -120,9 +135,7 @@ fn worlds_with_an_outdated_answer() -> [(RecordId, World); 3] {
             Some(index) => RecordId::Entry(GROUP, 0, index),
             None => {
                 // Only a compacted log needs its snapshot.
-                core(&mut world, DAMAGED).request_space_reclaim(true);
-                world.poll(DAMAGED);
-                world.settle();
+                compact(&mut world, DAMAGED);
                 snapshot_of(&mut world, DAMAGED)
             }
         };
@@ -174,31 +187,172 @@ fn nothing_is_given_up_because_its_source_has_lost_its_disk() {
     }
 }
 
-#[test]
-fn the_peers_are_asked_twice_anew_when_the_list_of_nodes_changes() {
+/// Returns a group in which [`DAMAGED`] suspects the loss of an entry, and has just asked again.
+fn world_with_a_suspected_loss() -> World {
     let mut world = filled(30);
-    world.crash(SOURCE);
-    for node in [DAMAGED, LATECOMER] {
+    for node in NODES {
         rot(&mut world, node, RecordId::Entry(GROUP, 0, 2));
     }
     world.settle();
-    let tick_with_list = |world: &mut World, nodes: &[NodeId]| {
-        core(world, DAMAGED).set_possible_replica_nodes(nodes.to_vec());
+    core(&mut world, DAMAGED).set_possible_replica_nodes(NODES.to_vec());
+    world.event(DAMAGED, Event::Tick);
+    world
+}
+
+/// Delivers the requests that are in flight, then their answers, and completes the writes of
+/// [`DAMAGED`].
+fn run_one_round(world: &mut World) {
+    assert!(!world.packets.is_empty(), "nothing is asked");
+    for _direction in 0..2 {
+        for _ in 0..world.packets.len() {
+            world.receive(0);
+        }
+    }
+    while !world.replicas[&DAMAGED].writes.is_empty() {
+        world.write(DAMAGED);
+    }
+}
+
+/// Counts how often the peers answer the requests of [`DAMAGED`] until its repair has ended.
+fn rounds_until_repaired(world: &mut World) -> usize {
+    let mut rounds = 0;
+    while world.core(DAMAGED).is_repairing() {
+        run_one_round(world);
+        rounds += 1;
+    }
+    rounds
+}
+
+#[test]
+fn a_suspicion_ends_when_the_list_of_nodes_changes() {
+    let mut world = world_with_a_suspected_loss();
+    core(&mut world, DAMAGED).set_possible_replica_nodes(vec![DAMAGED, LATECOMER]);
+    assert_eq!(rounds_until_repaired(&mut world), 2);
+}
+
+#[test]
+fn a_suspicion_ends_when_a_peer_may_have_restarted() {
+    for event in [Event::PeerUp(SOURCE), Event::PeerLinkReset(SOURCE)] {
+        let mut world = world_with_a_suspected_loss();
+        world.event(DAMAGED, event);
+        assert_eq!(rounds_until_repaired(&mut world), 2);
+    }
+}
+
+#[test]
+fn a_suspicion_lasts_however_long_the_answers_take() {
+    let mut world = world_with_a_suspected_loss();
+    for _ in 0..1_000 {
         world.event(DAMAGED, Event::Tick);
-    };
+    }
+    assert_eq!(rounds_until_repaired(&mut world), 1);
+}
 
-    // The first answer shows a loss, and the second one arrives under a longer list.
-    tick_with_list(&mut world, &[DAMAGED, LATECOMER]);
-    tick_with_list(&mut world, &NODES);
-    world.settle();
+#[test]
+fn an_entry_that_all_peers_have_applied_and_removed_is_not_suspected() {
+    let mut world = filled(0);
+    assert!(world.propose(3));
+    world.heal();
+    for node in [SOURCE, LATECOMER] {
+        compact(&mut world, node);
+        restart(&mut world, node);
+    }
+    world.packets.clear();
+    rot(&mut world, DAMAGED, RecordId::Entry(GROUP, 0, 2));
+    core(&mut world, DAMAGED).set_possible_replica_nodes(NODES.to_vec());
+    world.write(DAMAGED);
 
-    world.crash(LATECOMER);
-    tick_with_list(&mut world, &[DAMAGED, LATECOMER]);
-    world.settle();
+    // A suspicion would change the nonce, which drops the chunk of the snapshot that is in flight.
+    let nonce = world.core(DAMAGED).repair_exchange.request_nonce;
+    run_one_round(&mut world);
     assert!(world.core(DAMAGED).is_repairing());
+    assert_eq!(world.core(DAMAGED).repair_exchange.request_nonce, nonce);
 
     world.heal();
     world.check();
+}
+
+#[test]
+fn a_machine_is_rebuilt_only_if_no_peer_has_one_after_the_scan() {
+    let mut world = filled(30);
+    world.crash(LATECOMER);
+    for node in [SOURCE, DAMAGED] {
+        let snapshot = snapshot_of(&mut world, node);
+        rot(&mut world, node, snapshot);
+    }
+    world.settle();
+    core(&mut world, DAMAGED).set_possible_replica_nodes(vec![SOURCE, DAMAGED]);
+    world.event(DAMAGED, Event::Tick);
+    world.write(DAMAGED);
+
+    // The first of these rounds is the scan.
+    assert_eq!(rounds_until_repaired(&mut world), 2);
+}
+
+#[test]
+fn a_rebuilt_machine_has_the_entries_that_only_other_replicas_have() {
+    // More entries than one scan covers.
+    const COUNT: u64 = 1_500;
+    let mut world = filled(COUNT);
+    for node in NODES {
+        compact(&mut world, node);
+    }
+    for node in NODES {
+        let snapshot = snapshot_of(&mut world, node);
+        rot(&mut world, node, snapshot);
+    }
+
+    // Node 3 rebuilds. Of each entry that it lacks, one of its peers has a damaged copy.
+    let store_of = |node| world.replicas[&NodeId(node)].store.clone();
+    let removal = Write::RemoveEntries {
+        group: GROUP,
+        log_generation: 0,
+        ranges: vec![10..20, 1_000..COUNT],
+    };
+    store_of(3)
+        .write(&[removal], true)
+        .expect("a healthy store");
+    for (node, index) in [(3, 5), (1, 5), (2, 10), (1, 1_400)] {
+        store_of(node).corrupt_record(RecordId::Entry(GROUP, 0, index));
+    }
+
+    run(&mut world);
+    assert!(world.agreed());
+    let rebuilt = world.core(NodeId(3)).machine();
+    assert_eq!(rebuilt.payloads, world.confirmed);
+}
+
+#[test]
+fn a_rebuilt_machine_has_no_entry_that_was_not_committed() {
+    let mut world = filled(1);
+    assert!(world.propose(100));
+    world.packets.clear();
+    world.write(SOURCE);
+    world.crash(SOURCE);
+
+    // The next term has no live entry, and the one after it has.
+    for (leader, value) in [(DAMAGED, 3), (LATECOMER, 4)] {
+        for node in [DAMAGED, LATECOMER] {
+            restart(&mut world, node);
+            world.event(node, Event::PeerDown(SOURCE));
+        }
+        world.event(leader, Event::Campaign);
+        run(&mut world);
+        assert!(world.propose(value));
+        run(&mut world);
+    }
+    for node in [DAMAGED, LATECOMER] {
+        compact(&mut world, node);
+    }
+    for node in [DAMAGED, LATECOMER] {
+        let snapshot = snapshot_of(&mut world, node);
+        rot(&mut world, node, snapshot);
+    }
+
+    world.open(SOURCE);
+    run(&mut world);
+    assert!(world.agreed());
+    assert_eq!(world.core(LATECOMER).machine().payloads, [0, 4]);
 }
 
 #[test]

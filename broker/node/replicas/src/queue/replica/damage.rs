@@ -89,13 +89,15 @@ impl QueueReplica {
     }
 
     /// Records which of the `damaged` entries can still be read, apart from some lost byte ranges
-    /// (holes).
+    /// (holes). The entry at which a salvage has begun can have no holes: after a lost snapshot,
+    /// it is the last entry that the snapshot had covered.
     fn find_partly_lost_entries(&mut self, damaged: &[u64]) -> Result<(), Error> {
         self.partly_lost_entries.clear();
+        let salvage_since = self.machine().base().salvage_start_index;
         let mut log = LogReader::new(&mut self.shell);
         for &index in damaged {
             if let Some(entry) = log.entry_with_holes(index)
-                && !entry.lost_ranges.is_empty()
+                && (!entry.lost_ranges.is_empty() || salvage_since == Some(index))
             {
                 self.partly_lost_entries.insert(index, entry.lost_ranges);
             }
@@ -107,13 +109,22 @@ impl QueueReplica {
     /// (`holes`) of the entry at `index`.
     fn propose_lost_parts(&mut self, index: u64, holes: &[Range<usize>], redelivers_settled: bool) {
         METRICS.lost_entries.inc();
-        tracing::error!(
-            queue = %self.queue.resource(),
-            entry = index,
-            bytes = holes.iter().map(Range::len).sum::<usize>(),
-            redelivers_settled,
-            "the messages in a part of this log entry are lost: no replica has an intact copy"
-        );
+        if holes.is_empty() {
+            tracing::error!(
+                queue = %self.queue.resource(),
+                redelivers_settled,
+                "the queue was rebuilt without its snapshot: only messages of which no replica had \
+                 an intact copy are lost"
+            );
+        } else {
+            tracing::error!(
+                queue = %self.queue.resource(),
+                entry = index,
+                bytes = holes.iter().map(Range::len).sum::<usize>(),
+                redelivers_settled,
+                "the messages in a part of this log entry are lost: no replica has an intact copy"
+            );
+        }
         let ranges = holes.iter().map(|hole| NumberRange {
             first: hole.start as u64,
             len: hole.len() as u32,

@@ -416,7 +416,7 @@ impl World {
     }
 
     /// Restarts a node with a copy of what can be read from its store.
-    fn replace_store(&mut self, id: NodeId, has_forgotten: bool) {
+    pub(crate) fn replace_store(&mut self, id: NodeId, has_forgotten: bool) {
         self.crash(id, true);
         self.copy_store(id, has_forgotten, &[]);
     }

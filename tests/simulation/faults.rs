@@ -702,6 +702,7 @@ impl World {
             }
             (
                 Mutation::DeniesCopies
+                | Mutation::ScansNothing
                 | Mutation::NeverGivesUp
                 | Mutation::HidesLongerLog
                 | Mutation::NeverConfirmsCopies

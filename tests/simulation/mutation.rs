@@ -74,6 +74,8 @@ pub(crate) enum Mutation {
     BlamesData,
     /// A replica that is asked for an entry says that it has no copy.
     DeniesCopies,
+    /// A replica that is asked for all its entries sends none.
+    ScansNothing,
     /// A replica never admits that it has no copy of an entry, so the others wait for it.
     NeverGivesUp,
     /// A restarted replica does not know of the entries that it has kept for an absent member.
@@ -289,7 +291,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 125] = [
+pub(crate) const ALL: [Mutation; 126] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -312,6 +314,7 @@ pub(crate) const ALL: [Mutation; 125] = [
     Mutation::LosesReads,
     Mutation::BlamesData,
     Mutation::DeniesCopies,
+    Mutation::ScansNothing,
     Mutation::NeverGivesUp,
     Mutation::ForgetsRetained,
     Mutation::HidesLongerLog,
@@ -496,6 +499,7 @@ impl Mutation {
             Self::EndsWithDeadLetters => 38,
             Self::SkipsCorrupt => 1321,
             Self::DeniesCopies => 14,
+            Self::ScansNothing => crate::world::lost_snapshots::SEEDS.start,
             Self::TrustsAbsentCopies => 67,
             Self::MissesDeadline => 34,
             Self::KeepsDeadSessions => 16,
@@ -835,6 +839,7 @@ impl Mutation {
             Self::DeniesCopies => answer
                 .absent
                 .extend(answer.entries.drain(..).map(|entry| entry.index)),
+            Self::ScansNothing => answer.scan.as_mut()?.entries.clear(),
             Self::NeverGivesUp => answer.absent.clear(),
             Self::NeverConfirmsCopies => answer.log = None,
             Self::ConfirmsLostLog => answer.log.as_mut()?.is_whole = true,

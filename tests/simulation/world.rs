@@ -43,6 +43,7 @@ pub(crate) mod gaps;
 pub(crate) mod interventions;
 mod joining;
 pub(crate) mod lost_declaration;
+pub(crate) mod lost_snapshots;
 mod poison;
 mod reads;
 mod redundancy;

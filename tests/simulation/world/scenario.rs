@@ -72,6 +72,8 @@ pub(crate) enum Scenario {
     Gaps,
     /// All nodes lose a queue's declaration. An adoption must bring its messages back.
     LostDeclaration,
+    /// All nodes lose a queue's snapshot. The queue must be rebuilt from the entries of all nodes.
+    LostSnapshots,
     /// A light load, and no fault. A message must cost one entry.
     Counts,
     /// Nodes start with wrong clocks. No message may expire or fall due early.
@@ -97,6 +99,7 @@ impl Scenario {
             _ if super::interventions::SEEDS.contains(&seed) => Some(Self::Interventions),
             _ if super::gaps::SEEDS.contains(&seed) => Some(Self::Gaps),
             _ if super::lost_declaration::SEEDS.contains(&seed) => Some(Self::LostDeclaration),
+            _ if super::lost_snapshots::SEEDS.contains(&seed) => Some(Self::LostSnapshots),
             _ if super::bridges::streams::SEEDS.contains(&seed) => Some(Self::StreamShovel),
             _ if sickness::SEEDS.contains(&seed) => Some(Self::Sickness),
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
@@ -221,6 +224,9 @@ impl Scenario {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
             Self::LostDeclaration => {
                 return super::lost_declaration::run(options, seed, mutation, verbose);
+            }
+            Self::LostSnapshots => {
+                return super::lost_snapshots::run(options, &drawn, seed, mutation, verbose);
             }
             Self::Dormancy => {
                 return super::dormancy::run(options, &drawn, seed, mutation, verbose);
@@ -786,7 +792,7 @@ impl World {
             .for_each(|id| self.crash(id, true));
     }
 
-    fn stored(&self, id: NodeId, group: GroupId) -> ReplicaState {
+    pub(super) fn stored(&self, id: NodeId, group: GroupId) -> ReplicaState {
         self.nodes[&id]
             .store
             .memory()

@@ -130,6 +130,7 @@ pub(crate) struct Checker {
     /// those that a node has deleted with their queues.
     running: BTreeSet<(NodeId, GroupId)>,
     removed: BTreeSet<(NodeId, GroupId)>,
+    /// Whether the queue of `destroyed` has begun to salvage its log.
     has_salvaged: bool,
     /// Messages dropped at a delivery limit, or because their dead-letter queue was deleted, by
     /// queue index.
@@ -432,7 +433,11 @@ impl Checker {
         if is_doubted || letter {
             return;
         }
-        if let Some(holder) = self.holders.insert(id, client) {
+        // The log can have a publish twice, if a batch before it was dropped. A salvage takes both.
+        let may_be_in_queue_twice = self.has_salvaged && redelivered;
+        if let Some(holder) = self.holders.insert(id, client)
+            && !may_be_in_queue_twice
+        {
             self.fail(format!(
                 "client {client} gets {id:?}, which client {holder} holds or has settled"
             ));

@@ -215,6 +215,9 @@ def stream_client():
     client.send(stream.store_offset("reader", "history", 0))
     group = stream.member_of("readers")
     assert client.call(stream.subscribe(1, "history", properties=group)) == stream.OK
+    # The node closes a connection that leaves this request unanswered for a minute.
+    correlation = client.expect(stream.CONSUMER_UPDATE)[:4]
+    client.send(stream.updated(correlation))
     return client
 
 
@@ -256,7 +259,9 @@ class Scene:
 
     def connect_clients(self):
         """Connects a client of each protocol, and notes the names of two of their connections."""
-        self.clients = [worker("shop", "tenant"), worker("bank", "root"), stream_client()]
+        # Drops the earlier connections first, so that the new stream consumer becomes the active one.
+        self.clients = []
+        self.clients += [worker("shop", "tenant"), worker("bank", "root"), stream_client()]
         self.clients += [amqp10_client(), mqtt_client("device"), stomp_client()]
         self.worker = self.name_of(self.clients[0])
         self.stream_connection = self.name_of(self.clients[2])

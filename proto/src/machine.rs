@@ -74,8 +74,8 @@ pub trait Machine: 'static {
     /// Is called instead of [`Machine::apply`] for the entry at `index` if no replica has a copy of
     /// it left. The entries that follow were proposed for a machine that had applied it.
     ///
-    /// While a lost snapshot is rebuilt from entries, this is called at each gap in them, with the
-    /// snapshot's index. The entry at that index may then be intact, and be applied too.
+    /// While a lost snapshot is rebuilt from entries, this is called wherever they may have a gap,
+    /// with the snapshot's index. The entry at that index may then be intact, and be applied too.
     fn apply_lost_entry(&mut self, _index: u64) {}
 
     /// Is called instead of [`Machine::apply`] for a damaged entry. The parts of its message bodies
@@ -123,6 +123,12 @@ pub trait Machine: 'static {
     /// Appends to `out` the indexes of the entries that the machine has stopped needing since the
     /// last call.
     fn take_freed_indexes(&mut self, out: &mut Vec<u64>);
+
+    /// Whether the machine has applied an entry since the last call that should not be applied
+    /// again after a restart. Its group then takes a snapshot at once.
+    fn take_snapshot_request(&mut self) -> bool {
+        false
+    }
 }
 
 /// The name of a shared body: a message body that the log entries of several Raft groups have in

@@ -375,6 +375,9 @@ pub struct Base {
     /// salvage. In a *salvage*, the machine applies only the sessions' publishes and calls from the
     /// log after a lost entry: see [`loss`].
     pub salvage_start_index: Option<u64>,
+    /// Whether a salvage has ended, and the replica has yet to store a snapshot. This is not
+    /// replicated.
+    pub(crate) needs_snapshot: bool,
     /// The log entries and messages that the queue has lost since it was created.
     pub losses: Losses,
     /// Event counts since the queue was created.
@@ -414,6 +417,7 @@ impl Base {
             clock_lag: ClockLag::default(),
             format_version: version::OLDEST_SUPPORTED,
             salvage_start_index: None,
+            needs_snapshot: false,
             losses: Losses::default(),
             totals: Totals::default(),
             totals_at_replica_start: Totals::default(),

@@ -171,9 +171,13 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Decides whether to take a snapshot now: the log has grown enough, and either no peer needs
-    /// the old snapshot, or the new one cannot be postponed any longer.
+    /// Decides whether to take a snapshot now: the machine asks for one, or the log has grown
+    /// enough. In the second case it waits for a while if a peer needs the old snapshot.
     fn should_take_snapshot(&mut self) -> bool {
+        if self.machine.take_snapshot_request() {
+            return self.has_applied_since_snapshot();
+        }
+
         let due_bytes = SNAPSHOT_GROWTH_FACTOR * self.snapshot_bytes;
         let due_bytes = due_bytes.max(self.options.snapshot_threshold_bytes);
         if self.log_bytes_since_snapshot < due_bytes || !self.has_applied_since_snapshot() {

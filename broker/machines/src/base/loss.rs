@@ -9,6 +9,10 @@
 //! ones come back. The next leader ends the salvage. That ends all sessions, and marks all messages
 //! as redelivered.
 //!
+//! The numbers in later settlements mean the messages that this salvage has found. After more
+//! damage, a second pass over the same entries would find other ones. So each replica stores a
+//! snapshot when a salvage ends.
+//!
 //! If only parts of an entry are lost (its *holes*), the same goes for the messages in those parts:
 //! see [`Command::PartsLost`].
 
@@ -172,7 +176,10 @@ fn end_salvage(machine: &mut impl MachineRules, out: &mut Vec<Effect>) {
         sessions::end_node_sessions(machine, node, incarnation, out);
         machine.after_command(out);
     }
-    machine.base_mut().salvage_start_index = None;
+
+    let base = machine.base_mut();
+    base.salvage_start_index = None;
+    base.needs_snapshot = true;
 }
 
 /// Removes the messages in the lost byte ranges of the log entry at `index`.

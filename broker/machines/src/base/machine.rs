@@ -364,4 +364,8 @@ impl Machine for AnyMachine {
     fn take_freed_indexes(&mut self, out: &mut Vec<u64>) {
         (**self).take_freed_entries(out);
     }
+
+    fn take_snapshot_request(&mut self) -> bool {
+        std::mem::take(&mut self.base_mut().needs_snapshot)
+    }
 }

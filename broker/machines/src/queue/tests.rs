@@ -1026,7 +1026,9 @@ fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
         first: 2,
         len: 1,
     }]));
+    assert!(!machine.base().needs_snapshot);
     machine.apply(&meta(8), &end, &mut effects);
+    assert!(machine.base().needs_snapshot);
     assert_eq!(machine.live_entry_ranges(), [3..4, 5..6, 7..8]);
     assert_eq!(
         (

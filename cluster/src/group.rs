@@ -578,11 +578,11 @@ impl<M: Machine> GroupCore<M> {
             Event::PeerDown(peer) => self.handle_peer_down(peer),
             Event::PeerUp(peer) => {
                 self.unreachable_peers.retain(|node| *node != peer);
-                self.forget_suspected_losses();
+                self.handle_possible_restart(peer);
                 self.probe_peer(peer);
             }
             Event::PeerLinkReset(peer) => {
-                self.forget_suspected_losses();
+                self.handle_possible_restart(peer);
                 self.probe_peer(peer);
             }
             Event::SickNodes(nodes) => self.set_sick_nodes(nodes),

@@ -839,7 +839,8 @@ impl Mutation {
             Self::DeniesCopies => answer
                 .absent
                 .extend(answer.entries.drain(..).map(|entry| entry.index)),
-            Self::ScansNothing => answer.scan.as_mut()?.entries.clear(),
+            Self::ScansNothing if answer.scanned.is_some() => answer.entries.clear(),
+            Self::ScansNothing => return None,
             Self::NeverGivesUp => answer.absent.clear(),
             Self::NeverConfirmsCopies => answer.log = None,
             Self::ConfirmsLostLog => answer.log.as_mut()?.is_whole = true,

@@ -40,6 +40,7 @@ use self::losses::Loss;
 pub(super) use self::partial::EntryContent;
 pub(super) use self::peers::{RepairExchange, first_repair_nonce};
 use self::remedy::Remedy;
+use self::scan::ScanProgress;
 use self::shared_bodies::BodyReservation;
 pub use self::shared_bodies::SharedBodyRepairTracker;
 use self::snapshot::SnapshotDownload;
@@ -108,12 +109,14 @@ pub(super) struct Repair {
     /// The nodes that can have a replica. `None` until [`GroupCore::set_possible_replica_nodes`]
     /// names them.
     possible_replica_nodes: Option<Vec<NodeId>>,
+    /// A loss was suspected after `possible_replica_nodes` was last known to be current.
+    needs_current_replica_nodes: bool,
     /// The losses that earlier answers of the peers have shown, since the last step that has
     /// advanced the repair.
     suspected_losses: BTreeSet<Loss>,
-    /// Where the peers' [scan] of their logs goes on. `None` unless the replica must rebuild its
-    /// machine.
-    next_index_to_scan: Option<u64>,
+    /// What the peers' [scan] of their logs has brought so far. `None` unless the replica must
+    /// rebuild its machine.
+    scan: Option<ScanProgress>,
     /// The repair takes no step for this many more ticks. It still answers its peers.
     pause_ticks_left: u64,
     ticks_without_progress: u64,
@@ -199,23 +202,6 @@ impl<M: Machine> GroupCore<M> {
     /// replica then takes part in Raft, but it is no full copy of the log.
     pub(super) fn has_deferred_entries(&self) -> bool {
         self.replica_state().verifies_again_at > 0
-    }
-
-    /// Tells a repair in progress which nodes can have a replica of the group. The list must come
-    /// from a source that is up to date.
-    ///
-    /// Until this is called, the repair declares no entry lost, because the members that its log
-    /// names may be outdated.
-    pub fn set_possible_replica_nodes(&mut self, holders: Vec<NodeId>) {
-        let Some(repair) = &mut self.repair else {
-            return;
-        };
-        if repair.possible_replica_nodes.as_ref() != Some(&holders) {
-            // A node that has left the list may have passed its copies on.
-            repair.suspected_losses.clear();
-            repair.next_index_to_scan = None;
-            repair.possible_replica_nodes = Some(holders);
-        }
     }
 
     /// The indexes, ascending, of the entries that the state machine still needs but of which no
@@ -685,12 +671,10 @@ impl<M: Machine> GroupCore<M> {
             "index and term identify an entry in all logs"
         );
 
-        let is_marked_lost = entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST_ENTRY_PAYLOAD);
-        let is_partial = partial::is_partial(&entry);
-        if is_marked_lost || is_partial {
+        if partial::has_lost_content(&entry) {
             self.replica_state_mut().has_given_up = true;
         }
-        if is_partial && index <= self.applied_index {
+        if partial::is_partial(&entry) && index <= self.applied_index {
             self.record_lost_entry(index, writes);
         }
         writes.push(self.entry_overwrite_write(entry));

@@ -57,13 +57,6 @@ pub(super) fn term_at(terms: &[LogPosition], index: u64) -> u64 {
     terms[..begun_count].last().map_or(0, |start| start.term)
 }
 
-/// Whether the compacted entry at `index` may belong to a term that [`prune_compacted_terms`] has
-/// dropped. [`term_at`] then returns an earlier term for it.
-pub(super) fn may_be_in_pruned_term(terms: &[LogPosition], index: u64) -> bool {
-    let next_start = terms.iter().find(|start| start.index > index);
-    next_start.is_some_and(|start| start.term > term_at(terms, index) + 1)
-}
-
 /// Records that the log now ends with an entry of `term` at `index`. Returns false if that entry
 /// only continues the last term, so that the list stays as it is.
 pub(super) fn record_last_entry(terms: &mut Vec<LogPosition>, index: u64, term: u64) -> bool {

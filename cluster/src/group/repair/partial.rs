@@ -79,6 +79,12 @@ pub(super) fn is_partial(entry: &LogEntry) -> bool {
     EntryContent::decode(&entry.data).is_some_and(|content| !content.lost_ranges.is_empty())
 }
 
+/// Whether a repair has given up all or a part of the entry whose place `entry` takes.
+pub(super) fn has_lost_content(entry: &LogEntry) -> bool {
+    EntryContent::decode(&entry.data)
+        .is_some_and(|content| content.stands_for_lost_entry() || !content.lost_ranges.is_empty())
+}
+
 /// Builds the entry that replaces a damaged one: it has the intact parts (`remains`), and lists the
 /// lost byte ranges. The damaged entry may be such a partial entry itself.
 ///

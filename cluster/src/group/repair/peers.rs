@@ -15,10 +15,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use warren_proto::transport::repair_message::Kind;
 use warren_proto::transport::{
-    self as wire, LogPosition, LogSummary, RepairAnswer, RepairChunk, RepairMessage, RepairRequest,
+    self as wire, IndexRange, LogPosition, LogSummary, RepairAnswer, RepairChunk, RepairMessage,
+    RepairRequest,
 };
 
-use super::{REPAIR_RETRY_INTERVAL_TICKS, REPAIR_STEP_BYTES};
+use super::{REPAIR_RETRY_INTERVAL_TICKS, REPAIR_STEP_BYTES, partial};
 use crate::NodeId;
 use crate::group::terms::LogEnd;
 use crate::group::{Effect, Error, GroupCore, codec, is_majority};
@@ -73,8 +74,14 @@ impl RepairExchange {
         local_remains: Option<DamagedEntry>,
     ) -> Option<DamagedEntry> {
         let wanted = LogPosition { index, term };
-        let mut whole_entries = self.answers.values().flat_map(|answer| &answer.entries);
-        if let Some(whole) = whole_entries.find_map(|entry| decode_entry_copy(entry, &[], wanted)) {
+        let undamaged_copies = self
+            .answers
+            .values()
+            .flat_map(|answer| &answer.entries)
+            .filter_map(|entry| decode_entry_copy(entry, &[], wanted));
+        // A peer can have a partial entry where another one has the original.
+        let best = undamaged_copies.min_by_key(|copy| partial::has_lost_content(&copy.entry));
+        if let Some(whole) = best {
             return Some(whole);
         }
 
@@ -146,16 +153,6 @@ impl RepairExchange {
     }
 }
 
-/// Decodes an entry that a peer has sent. Returns `None` if it is of an unknown kind.
-pub(super) fn decode_entry(entry: &wire::LogEntry) -> Option<LogEntry> {
-    Some(LogEntry {
-        index: entry.index,
-        term: entry.term,
-        kind: entry.kind.try_into().ok()?,
-        data: entry.data.clone(),
-    })
-}
-
 /// Decodes the copy of an entry that a peer has sent for a repair. `holes` are its damaged byte
 /// ranges. Returns `None` if it is not the `wanted` entry, or is of an unknown kind.
 fn decode_entry_copy(
@@ -166,7 +163,12 @@ fn decode_entry_copy(
     if entry.index != wanted.index || entry.term != wanted.term {
         return None;
     }
-    let entry = decode_entry(entry)?;
+    let entry = LogEntry {
+        index: entry.index,
+        term: entry.term,
+        kind: entry.kind.try_into().ok()?,
+        data: entry.data.clone(),
+    };
     let damaged_ranges = holes
         .iter()
         .map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize)
@@ -308,7 +310,17 @@ impl<M: Machine> GroupCore<M> {
         }
 
         if let Some(wanted) = request.scan {
-            answer.scan = Some(self.scan_log(wanted)?);
+            let scan = self.scan_log(wanted.start..wanted.end)?;
+            answer.scanned = Some(IndexRange {
+                start: wanted.start,
+                end: scan.end,
+            });
+            answer
+                .entries
+                .extend(scan.intact.into_values().map(wire::LogEntry::from));
+            for (index, remains) in scan.damaged {
+                answer.remains.push(encode_remains(index, remains));
+            }
         }
 
         let log = self.log_summary();

@@ -204,16 +204,16 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Whether each other node that can have a replica has given an answer that passes `test`.
-    /// False while the owner has not [named those nodes](GroupCore::set_possible_replica_nodes).
+    /// False while the owner has yet to [name those nodes](GroupCore::set_possible_replica_nodes).
     pub(super) fn have_all_possible_replicas_answered(
         &self,
         repair: &Repair,
         test: impl Fn(&RepairAnswer) -> bool,
     ) -> bool {
-        match &repair.possible_replica_nodes {
-            Some(holders) => self.have_all_answered(holders.iter(), test),
-            None => false,
-        }
+        let Some(holders) = &repair.possible_replica_nodes else {
+            return false;
+        };
+        !repair.needs_current_replica_nodes && self.have_all_answered(holders.iter(), test)
     }
 
     /// Whether the answers prove that this log's entry at `index` is not committed: a later leader

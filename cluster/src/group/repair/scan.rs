@@ -3,39 +3,83 @@
 //! Without its snapshot, the replica cannot tell an entry that it has rightly removed from one that
 //! its disk has lost. So it cannot ask for single entries. Instead the peers *scan* their logs, and
 //! send all that they have stored up to the snapshot's index, a batch for each request. The replica
-//! stores those entries that it cannot read itself.
+//! stores the best copy of each entry that it cannot read itself.
+//!
+//! A copy must have the term that the replica knows for its index. That knowledge is exact only for
+//! [live entries](crate::group::terms). So the replica can also take an entry that was never
+//! committed, from a peer that has been away since that entry's term. Refusing such entries would
+//! also refuse committed ones, which look the same. The machine is therefore told of a loss before
+//! it applies any entry of a compacted log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use warren_proto::transport::{IndexRange, LogScan, RepairAnswer};
+use warren_proto::transport::{IndexRange, RepairAnswer};
 
-use super::peers::decode_entry;
 use super::{READ_OVERHEAD_BYTES, REPAIR_STEP_BYTES, Repair, RepairStepResult, partial};
-use crate::group::{Error, GroupCore, terms};
+use crate::group::{Error, GroupCore};
+use crate::log::remains::DamagedEntry;
 use crate::log::{self, LogEntry, Write};
 use crate::machine::Machine;
 
+/// How far a replica has come with collecting its peers' entries.
+#[derive(Debug, Default)]
+pub(super) struct ScanProgress {
+    /// The scans have covered all entries up to this index.
+    scanned_index: u64,
+    /// The entries of which some parts are damaged in all copies so far. Storing them would give up
+    /// those parts, so they wait here until the repair [may do that](super::losses).
+    partial_entries: Vec<LogEntry>,
+}
+
+impl Repair {
+    /// Takes the [partial entries](partial) that the scan has put together.
+    pub(super) fn take_partial_entries(&mut self) -> Vec<LogEntry> {
+        match &mut self.scan {
+            Some(progress) => std::mem::take(&mut progress.partial_entries),
+            None => Vec::new(),
+        }
+    }
+}
+
+/// All that a replica has stored in a range of its log.
+#[derive(Default)]
+pub(super) struct Scan {
+    /// The index after the last one of the range.
+    pub(super) end: u64,
+    /// The entries that can be read, by their indexes.
+    pub(super) intact: BTreeMap<u64, LogEntry>,
+    /// What is left of the other entries, by their indexes.
+    pub(super) damaged: BTreeMap<u64, DamagedEntry>,
+}
+
 /// The index after the last one that the scan in `answer` covers, if that scan covers `index`.
 fn scan_end_after(answer: &RepairAnswer, index: u64) -> Option<u64> {
-    let scanned = answer.scan.as_ref()?.indexes?;
+    let scanned = answer.scanned?;
     (scanned.start..scanned.end)
         .contains(&index)
         .then_some(scanned.end)
+}
+
+/// The indexes of the entries of which `answer` has an intact or a damaged copy.
+fn indexes_of_copies(answer: &RepairAnswer) -> impl Iterator<Item = u64> {
+    let damaged = answer.remains.iter().flat_map(|remains| &remains.entry);
+    let copies = answer.entries.iter().chain(damaged);
+    copies.map(|entry| entry.index)
 }
 
 impl<M: Machine> GroupCore<M> {
     /// The indexes for which the peers must still scan their logs. `None` unless the repair has
     /// begun to collect entries, and has not finished.
     pub(super) fn indexes_to_scan(&self, repair: &Repair) -> Option<IndexRange> {
-        let start = repair.next_index_to_scan?;
+        let start = repair.scan.as_ref()?.scanned_index + 1;
         let end = self.replica_state().snapshot_index + 1;
         (start < end).then_some(IndexRange { start, end })
     }
 
     /// Whether the store has all that the peers have of the entries that the snapshot had covered.
     pub(super) fn has_collected_entries(&self, repair: &Repair) -> bool {
-        repair.next_index_to_scan.is_some() && self.indexes_to_scan(repair).is_none()
+        repair.scan.is_some() && self.indexes_to_scan(repair).is_none()
     }
 
     /// Stores the next batch of the peers' entries, once all peers have scanned for it.
@@ -45,7 +89,8 @@ impl<M: Machine> GroupCore<M> {
         writes: &mut Vec<Write>,
     ) -> Result<RepairStepResult, Error> {
         let Some(wanted) = self.indexes_to_scan(repair) else {
-            repair.next_index_to_scan = Some(1);
+            // A finished step makes the repair ask its peers, which are to scan from now on.
+            repair.scan = Some(ScanProgress::default());
             return Ok(RepairStepResult::Advanced);
         };
         let scan_end = |answer: &RepairAnswer| scan_end_after(answer, wanted.start);
@@ -54,81 +99,75 @@ impl<M: Machine> GroupCore<M> {
         }
 
         let answers = self.repair_exchange.answers.values();
-        let end = answers.filter_map(scan_end).fold(wanted.end, u64::min);
-        for (index, entry) in self.scanned_entries(wanted.start..end) {
-            if !self.can_read_entry(index)? {
-                self.store_repaired_entry(index, entry, writes);
+        let common_end = answers.filter_map(scan_end).fold(wanted.end, u64::min);
+        let mut local = self.scan_log(wanted.start..common_end)?;
+        let scanned = wanted.start..local.end;
+        if scanned.is_empty() {
+            return Ok(RepairStepResult::WaitingForPeers);
+        }
+
+        let answers = self.repair_exchange.answers.values();
+        let mut indexes: BTreeSet<u64> = answers.flat_map(indexes_of_copies).collect();
+        indexes.extend(local.damaged.keys());
+        indexes.retain(|index| scanned.contains(index) && !local.intact.contains_key(index));
+
+        let progress = repair.scan.as_mut().expect("the scan has begun");
+        for index in indexes {
+            let term = self.term_at(index);
+            let local_remains = local.damaged.remove(&index);
+            let Some(copy) = self.repair_exchange.best_copy(index, term, local_remains) else {
+                continue;
+            };
+            if copy.damaged_ranges.is_empty() {
+                self.store_repaired_entry(index, copy.entry, writes);
+            } else if let Some(entry) = partial::build_partial_entry(&copy) {
+                progress.partial_entries.push(entry);
             }
         }
-        repair.next_index_to_scan = Some(end);
+        progress.scanned_index = scanned.end - 1;
         Ok(RepairStepResult::Advanced)
     }
 
-    /// Whether the store has an intact copy of the entry at `index`.
-    fn can_read_entry(&self, index: u64) -> Result<bool, log::Error> {
-        match self.read_entry_to_verify(index) {
-            Ok(entry) => Ok(entry.is_some()),
-            Err(log::Error::CorruptEntry { .. } | log::Error::UnreadableEntry { .. }) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// The entries of this replica's log in `indexes` that the peers have sent, by their indexes.
-    /// A whole entry is preferred to a partial one.
-    fn scanned_entries(&self, indexes: Range<u64>) -> BTreeMap<u64, LogEntry> {
-        let mut entries = BTreeMap::new();
-        let answers = self.repair_exchange.answers.values();
-        for scan in answers.filter_map(|answer| answer.scan.as_ref()) {
-            for entry in scan.entries.iter().filter_map(decode_entry) {
-                let is_needed = entries.get(&entry.index).is_none_or(partial::is_partial);
-                if is_needed && indexes.contains(&entry.index) && self.is_own_entry(&entry, scan) {
-                    entries.insert(entry.index, entry);
-                }
-            }
-        }
-        entries
-    }
-
-    /// Whether this replica's log has had `entry`, which a peer has sent in `scan`. The peer can
-    /// also have entries that were never committed.
-    fn is_own_entry(&self, entry: &LogEntry, scan: &LogScan) -> bool {
-        let state = self.replica_state();
-        let is_committed = entry.index <= scan.commit;
-        let is_term_known = entry.index > state.compacted_index
-            || !terms::may_be_in_pruned_term(&state.terms, entry.index);
-        entry.term == self.term_at(entry.index) && (is_committed || is_term_known)
-    }
-
-    /// Reads about [`REPAIR_STEP_BYTES`] of the intact entries in `wanted`, for a peer.
+    /// Reads about [`REPAIR_STEP_BYTES`] of the first entries in `indexes`.
     ///
     /// The scan ends before an entry at which the device fails, because a later read may succeed.
-    pub(super) fn scan_log(&self, wanted: IndexRange) -> Result<LogScan, Error> {
-        let mut entries = Vec::new();
-        let mut next_index = wanted.start;
+    pub(super) fn scan_log(&self, indexes: Range<u64>) -> Result<Scan, Error> {
+        let mut scan = Scan {
+            end: indexes.start,
+            ..Scan::default()
+        };
         let mut bytes = 0;
-        while next_index < wanted.end && bytes < REPAIR_STEP_BYTES {
-            bytes += READ_OVERHEAD_BYTES;
-            match self.first_stored_entry(next_index..wanted.end) {
-                Ok(Some(entry)) => {
-                    next_index = entry.index + 1;
-                    bytes += entry.data.len();
-                    entries.push(entry.into());
-                }
-                Ok(None) => next_index = wanted.end,
-                Err(log::Error::CorruptEntry { index, .. }) => next_index = index + 1,
+        while scan.end < indexes.end && bytes < REPAIR_STEP_BYTES {
+            match self.extend_scan(&mut scan, indexes.end) {
+                Ok(read_bytes) => bytes += READ_OVERHEAD_BYTES + read_bytes,
                 Err(log::Error::UnreadableEntry { .. }) => break,
                 Err(error) => return Err(error.into()),
             }
         }
+        Ok(scan)
+    }
 
-        Ok(LogScan {
-            indexes: Some(IndexRange {
-                start: wanted.start,
-                end: next_index,
-            }),
-            entries,
-            commit: self.replica_state().commit,
-        })
+    /// Extends `scan` by the next stored entry, or up to `end` if there is none before that index.
+    /// Returns the size of the data that was added.
+    fn extend_scan(&self, scan: &mut Scan, end: u64) -> Result<usize, log::Error> {
+        let mut bytes = 0;
+        match self.first_stored_entry(scan.end..end) {
+            Ok(Some(entry)) => {
+                bytes = entry.data.len();
+                scan.end = entry.index + 1;
+                scan.intact.insert(entry.index, entry);
+            }
+            Ok(None) => scan.end = end,
+            Err(log::Error::CorruptEntry { index, .. }) => {
+                if let Some(remains) = self.read_intact_parts(index)? {
+                    bytes = remains.entry.data.len();
+                    scan.damaged.insert(index, remains);
+                }
+                scan.end = index + 1;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(bytes)
     }
 
     /// Reads the first entry in `indexes` that the store has.

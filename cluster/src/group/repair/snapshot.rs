@@ -7,7 +7,7 @@ use bytes::Bytes;
 use warren_proto::transport::LogSummary;
 
 use super::losses::Loss;
-use super::{Repair, RepairStepResult};
+use super::{Repair, RepairStepResult, partial};
 use crate::NodeId;
 use crate::group::compaction::{restore_from_chunks, uncovered_ranges};
 use crate::group::forced_recovery::replay_entry;
@@ -36,7 +36,7 @@ impl Repair {
                 snapshot_index: 0,
                 chunks: Vec::new(),
             });
-            self.next_index_to_scan = None;
+            self.scan = None;
             self.has_asked_peers = false;
         }
     }
@@ -84,6 +84,15 @@ impl<M: Machine> GroupCore<M> {
             return Ok(RepairStepResult::WaitingForPeers);
         }
 
+        // The replay reads from the store, so these entries need a step of their own.
+        let partial_entries = repair.take_partial_entries();
+        if !partial_entries.is_empty() {
+            for entry in partial_entries {
+                self.store_repaired_entry(entry.index, entry, writes);
+            }
+            return Ok(RepairStepResult::Advanced);
+        }
+
         tracing::error!(
             group = self.group.get(),
             "no replica has the snapshot: it is rebuilt from the stored entries"
@@ -119,6 +128,11 @@ impl<M: Machine> GroupCore<M> {
     /// tells the machine wherever entries are missing or corrupt.
     fn replay_stored_entries(&mut self) -> Result<(), Error> {
         let snapshot_index = self.replica_state().snapshot_index;
+        // Compaction leaves gaps. The scan may have filled them, but with entries that were never
+        // committed.
+        if self.replica_state().compacted_index > 0 {
+            self.machine.apply_lost_entry(snapshot_index);
+        }
 
         let mut next_index = 1;
         while next_index <= snapshot_index {
@@ -137,7 +151,9 @@ impl<M: Machine> GroupCore<M> {
                 break;
             };
 
-            if entry.index > next_index {
+            // An earlier loss counts as a gap too. Otherwise the stored entry in which a leader has
+            // reported that loss would also stand for the gaps in between.
+            if entry.index > next_index || partial::has_lost_content(&entry) {
                 self.machine.apply_lost_entry(snapshot_index);
             }
             replay_entry(
@@ -254,7 +270,7 @@ impl<M: Machine> GroupCore<M> {
         self.truncate_after(last_index, writes)?;
         self.mark_unverified(old_snapshot_index.min(applied) + 1..splice_index + 1);
         repair.is_snapshot_damaged = false;
-        repair.next_index_to_scan = None;
+        repair.scan = None;
         out.push(Effect::MembersChanged);
         out.push(Effect::SnapshotRestored);
         Ok(())

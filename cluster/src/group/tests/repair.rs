@@ -1,6 +1,8 @@
 //! Replicas repair what they cannot read, and give up only what nobody has.
 
 use super::*;
+use crate::group::entry::ENTRY_HEADER_LEN;
+use crate::log::EntryId;
 use crate::log::memory::RecordId;
 
 /// A group that node 1 leads, with the live entries `2..2 + count`.
@@ -69,6 +71,32 @@ fn compact(world: &mut World, node: NodeId) {
 
 fn snapshot_of(world: &mut World, node: NodeId) -> RecordId {
     RecordId::Chunk(GROUP, 0, core(world, node).status().snapshot_index, 0)
+}
+
+fn rot_snapshots(world: &mut World, nodes: &[NodeId]) {
+    for &node in nodes {
+        let snapshot = snapshot_of(world, node);
+        rot(world, node, snapshot);
+    }
+}
+
+/// A group with `count` live entries, all of which are in the compacted parts of the logs.
+fn world_with_compacted_logs(count: u64) -> World {
+    let mut world = filled(count);
+    for node in NODES {
+        compact(&mut world, node);
+    }
+    world
+}
+
+/// The event of a read that has failed with an error of the device.
+fn unreadable_entry(index: u64) -> Event {
+    let error = log::Error::UnreadableEntry {
+        group: GROUP,
+        index,
+        reason: "a bad sector".into(),
+    };
+    Event::ReadFailed(error.into())
 }
 
 #[test]
@@ -187,15 +215,23 @@ fn nothing_is_given_up_because_its_source_has_lost_its_disk() {
     }
 }
 
-/// Returns a group in which [`DAMAGED`] suspects the loss of an entry, and has just asked again.
-fn world_with_a_suspected_loss() -> World {
+/// Names the nodes that can have a replica to [`DAMAGED`], as its owner does at a tick.
+fn name_replica_nodes(world: &mut World, nodes: &[NodeId]) {
+    core(world, DAMAGED).set_possible_replica_nodes(nodes.to_vec());
+    world.event(DAMAGED, Event::Tick);
+}
+
+/// Returns a group in which [`DAMAGED`] suspects the loss of an entry, knows that its list of nodes
+/// is current, and has just asked again.
+fn world_with_a_suspected_loss(nodes: &[NodeId]) -> World {
     let mut world = filled(30);
     for node in NODES {
         rot(&mut world, node, RecordId::Entry(GROUP, 0, 2));
     }
     world.settle();
-    core(&mut world, DAMAGED).set_possible_replica_nodes(NODES.to_vec());
-    world.event(DAMAGED, Event::Tick);
+    name_replica_nodes(&mut world, nodes);
+    world.packets.clear();
+    name_replica_nodes(&mut world, nodes);
     world
 }
 
@@ -214,9 +250,13 @@ fn run_one_round(world: &mut World) {
 }
 
 /// Counts how often the peers answer the requests of [`DAMAGED`] until its repair has ended.
-fn rounds_until_repaired(world: &mut World) -> usize {
+/// `nodes` are those that can have a replica.
+fn rounds_until_repaired(world: &mut World, nodes: &[NodeId]) -> usize {
     let mut rounds = 0;
     while world.core(DAMAGED).is_repairing() {
+        if world.core(DAMAGED).needs_current_replica_nodes() {
+            name_replica_nodes(world, nodes);
+        }
         run_one_round(world);
         rounds += 1;
     }
@@ -224,28 +264,70 @@ fn rounds_until_repaired(world: &mut World) -> usize {
 }
 
 #[test]
-fn a_suspicion_ends_when_the_list_of_nodes_changes() {
-    let mut world = world_with_a_suspected_loss();
-    core(&mut world, DAMAGED).set_possible_replica_nodes(vec![DAMAGED, LATECOMER]);
-    assert_eq!(rounds_until_repaired(&mut world), 2);
+fn nothing_is_given_up_by_a_list_of_nodes_that_may_be_outdated() {
+    let mut world = filled(30);
+    world.crash(LATECOMER);
+    for node in [SOURCE, DAMAGED] {
+        rot(&mut world, node, RecordId::Entry(GROUP, 0, 2));
+    }
+    world.settle();
+
+    name_replica_nodes(&mut world, &[SOURCE, DAMAGED]);
+    for _ in 0..100 {
+        world.event(DAMAGED, Event::Tick);
+        world.settle();
+    }
+    assert!(world.core(DAMAGED).needs_current_replica_nodes());
+
+    run(&mut world);
+    assert!(world.core(DAMAGED).is_repairing());
+    world.heal();
+    world.check();
 }
 
 #[test]
-fn a_suspicion_ends_when_a_peer_may_have_restarted() {
-    for event in [Event::PeerUp(SOURCE), Event::PeerLinkReset(SOURCE)] {
-        let mut world = world_with_a_suspected_loss();
+fn answers_count_only_if_they_were_requested_with_a_current_list_of_nodes() {
+    let mut world = filled(30);
+    for node in NODES {
+        rot(&mut world, node, RecordId::Entry(GROUP, 0, 2));
+    }
+    world.settle();
+    name_replica_nodes(&mut world, &NODES);
+    run_one_round(&mut world);
+
+    name_replica_nodes(&mut world, &NODES);
+    assert_eq!(rounds_until_repaired(&mut world, &NODES), 1);
+}
+
+#[test]
+fn a_suspicion_ends_when_the_list_of_nodes_changes() {
+    let mut world = world_with_a_suspected_loss(&NODES);
+    let fewer_nodes = [DAMAGED, LATECOMER];
+    name_replica_nodes(&mut world, &fewer_nodes);
+    assert_eq!(rounds_until_repaired(&mut world, &fewer_nodes), 2);
+}
+
+#[test]
+fn a_suspicion_ends_when_a_node_with_a_replica_may_have_restarted() {
+    let nodes = [SOURCE, DAMAGED];
+    for (event, rounds) in [
+        (Event::PeerUp(SOURCE), 2),
+        (Event::PeerLinkReset(SOURCE), 2),
+        (Event::PeerLinkReset(LATECOMER), 1),
+    ] {
+        let mut world = world_with_a_suspected_loss(&nodes);
         world.event(DAMAGED, event);
-        assert_eq!(rounds_until_repaired(&mut world), 2);
+        assert_eq!(rounds_until_repaired(&mut world, &nodes), rounds);
     }
 }
 
 #[test]
 fn a_suspicion_lasts_however_long_the_answers_take() {
-    let mut world = world_with_a_suspected_loss();
+    let mut world = world_with_a_suspected_loss(&NODES);
     for _ in 0..1_000 {
         world.event(DAMAGED, Event::Tick);
     }
-    assert_eq!(rounds_until_repaired(&mut world), 1);
+    assert_eq!(rounds_until_repaired(&mut world, &NODES), 1);
 }
 
 #[test]
@@ -272,35 +354,157 @@ fn an_entry_that_all_peers_have_applied_and_removed_is_not_suspected() {
     world.check();
 }
 
+/// Damages the snapshots of [`SOURCE`] and [`DAMAGED`], which are to be the only replicas. Returns
+/// when [`DAMAGED`] has just asked for a scan.
+fn begin_scan(mut world: World) -> World {
+    world.crash(LATECOMER);
+    rot_snapshots(&mut world, &[SOURCE, DAMAGED]);
+    world.settle();
+    name_replica_nodes(&mut world, &[SOURCE, DAMAGED]);
+    world.write(DAMAGED);
+    world
+}
+
 #[test]
 fn a_machine_is_rebuilt_only_if_no_peer_has_one_after_the_scan() {
-    let mut world = filled(30);
-    world.crash(LATECOMER);
-    for node in [SOURCE, DAMAGED] {
-        let snapshot = snapshot_of(&mut world, node);
-        rot(&mut world, node, snapshot);
-    }
-    world.settle();
-    core(&mut world, DAMAGED).set_possible_replica_nodes(vec![SOURCE, DAMAGED]);
-    world.event(DAMAGED, Event::Tick);
-    world.write(DAMAGED);
+    let mut world = begin_scan(filled(30));
 
     // The first of these rounds is the scan.
-    assert_eq!(rounds_until_repaired(&mut world), 2);
+    assert_eq!(rounds_until_repaired(&mut world, &[SOURCE, DAMAGED]), 2);
+}
+
+#[test]
+fn a_scan_begins_anew_when_a_peer_may_have_restarted() {
+    let mut world = begin_scan(world_with_compacted_logs(1_500));
+    run_one_round(&mut world);
+
+    // Only a second scan of the first batch can find this entry.
+    let store = &world.replicas[&DAMAGED].store;
+    store.corrupt_record(RecordId::Entry(GROUP, 0, 5));
+    world.event(DAMAGED, Event::PeerLinkReset(SOURCE));
+    for _ in 0..10 {
+        name_replica_nodes(&mut world, &[SOURCE, DAMAGED]);
+        world.settle();
+    }
+    assert_eq!(world.core(DAMAGED).machine().payloads, world.confirmed);
+}
+
+#[test]
+fn a_rebuild_puts_an_entry_together_from_damaged_copies() {
+    let mut world = world_with_compacted_logs(30);
+    rot_snapshots(&mut world, &NODES);
+    for node in NODES {
+        let damaged_at = ENTRY_HEADER_LEN + node.get() as usize;
+        let store = &world.replicas[&node].store;
+        store.corrupt_range(EntryId::new(GROUP, 0, 5), damaged_at..damaged_at + 1);
+    }
+
+    run(&mut world);
+    assert!(world.agreed());
+    assert_eq!(world.core(NodeId(3)).machine().payloads, world.confirmed);
+}
+
+/// Damages the same byte of entry 5 on these nodes.
+fn rot_same_byte(world: &World, nodes: &[NodeId]) {
+    let damaged_at = ENTRY_HEADER_LEN + 1;
+    for node in nodes {
+        let store = &world.replicas[node].store;
+        store.corrupt_range(EntryId::new(GROUP, 0, 5), damaged_at..damaged_at + 1);
+    }
+}
+
+#[test]
+fn a_rebuild_keeps_the_intact_parts_of_an_entry() {
+    let mut world = world_with_compacted_logs(30);
+    rot_snapshots(&mut world, &NODES);
+    rot_same_byte(&world, &NODES);
+
+    run(&mut world);
+    assert!(world.agreed());
+    // This machine takes a partial entry for a lost one, and learns its index only from that.
+    assert!(world.core(NodeId(3)).machine().lost_indexes.contains(&5));
+}
+
+#[test]
+fn a_scan_gives_up_no_part_of_an_entry_by_a_list_of_nodes_that_may_be_outdated() {
+    let world = world_with_compacted_logs(30);
+    let intact_store = world.replicas[&LATECOMER].store.clone();
+    intact_store.write(&[], true).expect("a healthy store");
+    rot_same_byte(&world, &[SOURCE, DAMAGED]);
+    let mut world = begin_scan(world);
+    world.settle();
+    assert!(world.core(DAMAGED).needs_current_replica_nodes());
+
+    world.open(LATECOMER);
+    run(&mut world);
+    // The replica has a peer's snapshot now, and finds the damage when it reads the entry.
+    world.event(DAMAGED, unreadable_entry(5));
+    run(&mut world);
+    let repaired_store = &world.replicas[&DAMAGED].store;
+    assert_eq!(
+        repaired_store.entry(GROUP, 0, 5).expect("it is repaired"),
+        intact_store.entry(GROUP, 0, 5).expect("it is intact")
+    );
+}
+
+#[test]
+fn a_rebuild_reports_a_loss_even_if_a_peer_has_filled_all_gaps() {
+    let mut world = filled(30);
+    compact(&mut world, NodeId(3));
+    let snapshot_index = world.core(NodeId(3)).status().snapshot_index;
+    for node in [NodeId(1), NodeId(2)] {
+        // This stores a snapshot, and keeps all entries.
+        world.event(node, unreadable_entry(2));
+        world.settle();
+    }
+    rot_snapshots(&mut world, &NODES);
+
+    run(&mut world);
+    let rebuilt = world.core(NodeId(3)).machine();
+    assert_eq!(rebuilt.lost_indexes, [snapshot_index]);
+}
+
+#[test]
+fn a_machine_that_asks_for_a_snapshot_gets_one_with_the_next_entry() {
+    let mut world = filled(3);
+    core(&mut world, DAMAGED).machine.needs_snapshot = true;
+    assert!(world.propose(100));
+    run(&mut world);
+
+    let status = world.core(DAMAGED).status();
+    assert_eq!(status.snapshot_index, status.applied_index);
+    assert!(world.core(SOURCE).status().snapshot_index < status.applied_index);
+}
+
+#[test]
+fn a_rebuild_reports_a_gap_before_it_meets_an_earlier_loss() {
+    let mut world = filled(30);
+    for node in NODES {
+        rot(&mut world, node, RecordId::Entry(GROUP, 0, 30));
+    }
+    run(&mut world);
+    assert!(world.propose(100));
+    run(&mut world);
+
+    // This snapshot covers the loss, and the replica keeps all entries.
+    for node in NODES {
+        world.event(node, unreadable_entry(2));
+        world.settle();
+    }
+    let snapshot_index = world.core(NodeId(3)).status().snapshot_index;
+    rot_snapshots(&mut world, &NODES);
+    run(&mut world);
+
+    let rebuilt = world.core(NodeId(3)).machine();
+    assert_eq!(rebuilt.lost_indexes, [snapshot_index, 30]);
 }
 
 #[test]
 fn a_rebuilt_machine_has_the_entries_that_only_other_replicas_have() {
     // More entries than one scan covers.
     const COUNT: u64 = 1_500;
-    let mut world = filled(COUNT);
-    for node in NODES {
-        compact(&mut world, node);
-    }
-    for node in NODES {
-        let snapshot = snapshot_of(&mut world, node);
-        rot(&mut world, node, snapshot);
-    }
+    let mut world = world_with_compacted_logs(COUNT);
+    rot_snapshots(&mut world, &NODES);
 
     // Node 3 rebuilds. Of each entry that it lacks, one of its peers has a damaged copy.
     let store_of = |node| world.replicas[&NodeId(node)].store.clone();
@@ -323,11 +527,12 @@ fn a_rebuilt_machine_has_the_entries_that_only_other_replicas_have() {
 }
 
 #[test]
-fn a_rebuilt_machine_has_no_entry_that_was_not_committed() {
+fn a_rebuilt_machine_has_an_entry_whose_last_holder_does_not_know_that_it_is_committed() {
     let mut world = filled(1);
     assert!(world.propose(100));
-    world.packets.clear();
+    let index = world.core(DAMAGED).status().last_index + 1;
     world.write(SOURCE);
+    world.settle_but(SOURCE);
     world.crash(SOURCE);
 
     // The next term has no live entry, and the one after it has.
@@ -344,15 +549,16 @@ fn a_rebuilt_machine_has_no_entry_that_was_not_committed() {
     for node in [DAMAGED, LATECOMER] {
         compact(&mut world, node);
     }
+    rot_snapshots(&mut world, &[DAMAGED, LATECOMER]);
     for node in [DAMAGED, LATECOMER] {
-        let snapshot = snapshot_of(&mut world, node);
-        rot(&mut world, node, snapshot);
+        let store = &world.replicas[&node].store;
+        store.corrupt_record(RecordId::Entry(GROUP, 0, index));
     }
 
     world.open(SOURCE);
     run(&mut world);
     assert!(world.agreed());
-    assert_eq!(world.core(LATECOMER).machine().payloads, [0, 4]);
+    assert_eq!(world.core(LATECOMER).machine().payloads, [0, 100, 4]);
 }
 
 #[test]
@@ -373,10 +579,7 @@ fn what_no_replica_has_costs_only_itself() {
         );
     }
     let mut world = filled(30);
-    for node in NODES {
-        let snapshot = snapshot_of(&mut world, node);
-        rot(&mut world, node, snapshot);
-    }
+    rot_snapshots(&mut world, &NODES);
     run(&mut world);
     assert!(world.agreed());
     world.check();
@@ -428,12 +631,7 @@ fn a_repair_after_a_restart_does_not_wait_for_entries_that_the_replica_has_remov
     for node in [restarted, behind] {
         world.event(node, Event::PeerDown(gone));
     }
-    let error = log::Error::UnreadableEntry {
-        group: GROUP,
-        index,
-        reason: "an error that passes".into(),
-    };
-    world.event(restarted, Event::ReadFailed(error.into()));
+    world.event(restarted, unreadable_entry(index));
     run(&mut world);
 
     assert!(world.propose(4), "the majority has a leader");
@@ -446,12 +644,7 @@ fn a_repair_pauses_only_if_the_device_fails_at_the_same_entry_again() {
     let node = NodeId(2);
     let mut world = filled(30);
     let fail_read = |world: &mut World, index| {
-        let error = log::Error::UnreadableEntry {
-            group: GROUP,
-            index,
-            reason: "a bad sector".into(),
-        };
-        world.event(node, Event::ReadFailed(error.into()));
+        world.event(node, unreadable_entry(index));
         world.settle();
     };
 

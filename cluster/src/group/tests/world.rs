@@ -15,6 +15,10 @@ pub(super) struct Tape {
     pub(super) payloads: Vec<u64>,
     pub(super) live: BTreeMap<u64, u64>,
     pub(super) freed: Vec<u64>,
+    /// The indexes with which a loss was reported since the machine was created or restored.
+    pub(super) lost_indexes: Vec<u64>,
+    /// Whether the machine asks for a snapshot. Only a test sets this.
+    pub(super) needs_snapshot: bool,
 }
 
 impl Machine for Tape {
@@ -43,6 +47,10 @@ impl Machine for Tape {
         }
     }
 
+    fn apply_lost_entry(&mut self, index: u64) {
+        self.lost_indexes.push(index);
+    }
+
     fn snapshot(&self) -> Vec<Bytes> {
         let mut bytes = BytesMut::new();
         bytes.put_u64_le(self.payloads.len() as u64);
@@ -68,6 +76,7 @@ impl Machine for Tape {
             self.live.insert(index, bytes.get_u64_le());
         }
         self.freed.clear();
+        self.lost_indexes.clear();
         Ok(())
     }
 
@@ -81,6 +90,10 @@ impl Machine for Tape {
 
     fn take_freed_indexes(&mut self, out: &mut Vec<u64>) {
         out.append(&mut self.freed);
+    }
+
+    fn take_snapshot_request(&mut self) -> bool {
+        std::mem::take(&mut self.needs_snapshot)
     }
 }
 

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
 use warren_cluster::group::shell::{GroupShell, NodeIo, ShellOutput};
 use warren_cluster::group::{
     ACTIVE_AFTER_READ_TICKS, Error, Event, GroupCore, Role, SLICES_PER_READ_MAX,
@@ -29,7 +30,7 @@ use warren_directory::metadata::MetadataClient;
 use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, QueueReporter};
 use warren_machines::base::{AnyMachine, Effect, LogRef, Losses, MessageMachine, RepeatCause};
-use warren_machines::metadata::Queue;
+use warren_machines::metadata::{Outcome, Queue};
 use warren_machines::queue::PreviewMachine;
 use warren_proto::group::Digest;
 use warren_proto::node::{Digests, ReplicaStatus, node_message::Kind};
@@ -123,6 +124,8 @@ pub struct QueueReplica {
     /// The queue's loss counters from before this leader proposed to drop lost messages. `None` if
     /// no such proposal is waiting to be applied.
     loss_counts_before_removal: Option<Losses>,
+    /// The running read of the metadata, without which a repair gives nothing up.
+    metadata_read_for_repair: Option<oneshot::Receiver<Outcome>>,
     /// The log entries that this leader has found partly lost, each with its lost byte ranges.
     partly_lost_entries: BTreeMap<u64, Vec<std::ops::Range<usize>>>,
     /// Whether this is the only replica, its store may have lost log entries, and the state machine

@@ -5,8 +5,10 @@
 
 use std::ops::Range;
 
+use tokio::sync::oneshot::error::TryRecvError;
 use warren_cluster::group::{Error, Event, Role};
 use warren_directory::metrics::METRICS;
+use warren_machines::metadata::Change;
 use warren_proto::record::{Command, NumberRange, encode_system_batch};
 
 use super::{LogReader, QueueReplica};
@@ -35,6 +37,11 @@ impl QueueReplica {
         if !self.directory.is_metadata_caught_up() {
             return;
         }
+        if self.core().needs_current_replica_nodes() && !self.poll_metadata_read_for_repair() {
+            return;
+        }
+        self.metadata_read_for_repair = None;
+
         let catalog = self.metadata.view().catalog();
         let Some(queue) = catalog.queue_by_group(self.group()) else {
             return;
@@ -44,6 +51,20 @@ impl QueueReplica {
             .filter(|node| !catalog.is_node_removed(*node))
             .collect();
         self.shell.core_mut().set_possible_replica_nodes(holders);
+    }
+
+    /// Whether the linearizable read of the metadata that a repair needs has ended. Starts that
+    /// read if none is running, or if the last one has timed out.
+    fn poll_metadata_read_for_repair(&mut self) -> bool {
+        if let Some(answer) = &mut self.metadata_read_for_repair {
+            match answer.try_recv() {
+                Ok(_) => return true,
+                Err(TryRecvError::Empty) => return false,
+                Err(TryRecvError::Closed) => {}
+            }
+        }
+        self.metadata_read_for_repair = Some(self.metadata.submit_with_receiver(Change::NoOp));
+        false
     }
 
     /// Proposes that the machine removes the messages of which no replica has an intact copy.

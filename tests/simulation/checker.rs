@@ -7,11 +7,12 @@ use std::hash::Hasher as _;
 use rustc_hash::FxHasher;
 use warren_cluster::GroupId;
 use warren_cluster::group::{GroupCore, Role};
+use warren_cluster::log::LogEntry;
 use warren_cluster::machine::Machine;
 use warren_machines::base::{AnyMachine, MessageMachine};
 use warren_machines::metadata::Catalog;
 use warren_proto::NodeId;
-use warren_proto::record::{Events, SessionId};
+use warren_proto::record::{Events, SessionId, StoredMessage, publish_offsets_and_lens};
 use warren_replicas::queue::replica::QueueReplica;
 
 use super::client::{STREAM, letters_name, queue_name};
@@ -20,6 +21,7 @@ use super::ledger::Ledger;
 use super::node::NodeProcess;
 use super::options::Options;
 use super::routing::RoutingChecker;
+use super::world::scenario::ENTRY_HEADER_LEN;
 
 /// Names one message of the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -132,6 +134,9 @@ pub(crate) struct Checker {
     removed: BTreeSet<(NodeId, GroupId)>,
     /// Whether the queue of `destroyed` has begun to salvage its log.
     has_salvaged: bool,
+    /// Where the log has had each message's publish during a salvage: the indexes of the entries,
+    /// each with an offset in its payload.
+    salvaged_publishes: BTreeMap<MessageId, BTreeSet<(u64, u32)>>,
     /// Messages dropped at a delivery limit, or because their dead-letter queue was deleted, by
     /// queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
@@ -183,6 +188,12 @@ pub(crate) fn name(body: &[u8]) -> Option<MessageId> {
         publisher: part(1)?,
         number: part(2)?,
     })
+}
+
+/// Reads the id of the message that a log entry's `payload` has at this offset, with this length.
+pub(crate) fn published_at(payload: &[u8], (offset, len): (u32, u32)) -> Option<MessageId> {
+    let encoded = &payload[offset as usize..][..len as usize];
+    name(StoredMessage::decode(encoded).ok()?.body)
 }
 
 impl Checker {
@@ -433,8 +444,7 @@ impl Checker {
         if is_doubted || letter {
             return;
         }
-        // The log can have a publish twice, if a batch before it was dropped. A salvage takes both.
-        let may_be_in_queue_twice = self.has_salvaged && redelivered;
+        let may_be_in_queue_twice = redelivered && self.was_salvaged_twice(id);
         if let Some(holder) = self.holders.insert(id, client)
             && !may_be_in_queue_twice
         {
@@ -625,6 +635,32 @@ impl Checker {
     /// deleted since.
     pub(crate) fn forget_removals(&mut self, node: NodeId) {
         self.removed.retain(|(of, _)| *of != node);
+    }
+
+    /// Notes the publishes in the `entries` of a replica that salvages its log.
+    pub(crate) fn note_salvaged_entries(&mut self, entries: &[LogEntry]) {
+        for entry in entries {
+            let payload = entry.data.get(ENTRY_HEADER_LEN..).unwrap_or_default();
+            for (offset, len) in publish_offsets_and_lens(payload) {
+                if let Some(id) = published_at(payload, (offset, len)) {
+                    let places = self.salvaged_publishes.entry(id).or_default();
+                    places.insert((entry.index, offset));
+                }
+            }
+        }
+    }
+
+    /// Whether a salvage has found two publishes of this message. The log has a publish twice if
+    /// its node has sent it again, and a salvage takes both.
+    fn was_salvaged_twice(&self, id: MessageId) -> bool {
+        let places = self.salvaged_publishes.get(&id);
+        places.is_some_and(|places| places.len() > 1)
+    }
+
+    /// Allows damage from which a queue may salvage its log.
+    pub(crate) fn expect_salvage(&mut self, destroyed: Destroyed) {
+        self.destroyed = Some(destroyed);
+        self.has_salvaged = false;
     }
 
     /// Checks a queue replica after a step.

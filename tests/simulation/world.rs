@@ -47,7 +47,7 @@ pub(crate) mod lost_snapshots;
 mod poison;
 mod reads;
 mod redundancy;
-mod scenario;
+pub(crate) mod scenario;
 mod seats;
 pub(crate) mod sickness;
 pub(crate) mod space;
@@ -807,6 +807,11 @@ impl World {
                     role = replica.core().role();
                     self.summary.repairs += u64::from(replica.core().is_repairing());
                     self.checker.queue(id, replica);
+                    let base = replica.core().machine().base();
+                    if base.salvage_start_index.is_some() {
+                        let entries = self.nodes[&id].store.intact_entries(group);
+                        self.checker.note_salvaged_entries(&entries);
+                    }
                 }
             }
             Target::Sweep => process

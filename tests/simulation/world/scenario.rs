@@ -7,11 +7,11 @@ use warren_cluster::{GroupId, NodeId};
 use warren_machines::metadata::arguments::LeaderLocator;
 use warren_machines::metadata::{Change, DeclareQueue, Placement, place_new_queue};
 use warren_model::types::Table;
-use warren_proto::record::{BATCH_HEADER_LEN, StoredMessage, publish_offsets_and_lens};
+use warren_proto::record::{BATCH_HEADER_LEN, publish_offsets_and_lens};
 
 use super::sickness::{self, Ailment, Illness};
 use super::{Event, Summary, World};
-use crate::checker::{Destroyed, Violation, name};
+use crate::checker::{Destroyed, Violation, published_at};
 use crate::client::Purpose;
 use crate::ids::{links_between, node_after, node_ids};
 use crate::mutation::Mutation;
@@ -24,7 +24,7 @@ const STEP_US: u64 = 20_000_000;
 /// How long a write to a sick disk takes.
 const SICK_US: u64 = 3_000_000;
 /// The version and the time that precede an entry's payload.
-pub(super) const ENTRY_HEADER_LEN: usize = 10;
+pub(crate) const ENTRY_HEADER_LEN: usize = 10;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scenario {
@@ -419,13 +419,7 @@ impl World {
         let (is_stream, entries) = common(self);
         let entry = self.faults.pick(&entries);
         let payload = &entry.data[ENTRY_HEADER_LEN..];
-        let read = |(at, len): (u32, u32)| {
-            name(
-                StoredMessage::decode(&payload[at as usize..][..len as usize])
-                    .ok()?
-                    .body,
-            )
-        };
+        let read = |location| published_at(payload, location);
         // The whole entry rots, or the same bytes of each copy. Or its headers do, and another byte
         // of a message in each.
         let mut lost = Vec::from_iter(publish_offsets_and_lens(payload));
@@ -446,7 +440,7 @@ impl World {
                 entry.index
             )
         });
-        self.checker.destroyed = Some(Destroyed {
+        self.checker.expect_salvage(Destroyed {
             group,
             is_stream,
             messages,

@@ -75,7 +75,8 @@ pub trait Machine: 'static {
     /// it left. The entries that follow were proposed for a machine that had applied it.
     ///
     /// While a lost snapshot is rebuilt from entries, this is called wherever they may have a gap,
-    /// with the snapshot's index. The entry at that index may then be intact, and be applied too.
+    /// with the index of the replica's last entry. That entry may be intact, and be applied too.
+    /// It may also never be committed, so that the next leader's log ends before that index.
     fn apply_lost_entry(&mut self, _index: u64) {}
 
     /// Is called instead of [`Machine::apply`] for a damaged entry. The parts of its message bodies

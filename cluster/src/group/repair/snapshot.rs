@@ -128,10 +128,15 @@ impl<M: Machine> GroupCore<M> {
     /// tells the machine wherever entries are missing or corrupt.
     fn replay_stored_entries(&mut self) -> Result<(), Error> {
         let snapshot_index = self.replica_state().snapshot_index;
+        // The machine waits for a leader to report the loss by this index. The log may already
+        // have the report of an earlier loss, but that report names an entry before its own.
+        let last_index = self.raw_node.store().last_appended_index();
+        let loss_index = last_index.max(snapshot_index);
+
         // Compaction leaves gaps. The scan may have filled them, but with entries that were never
         // committed.
         if self.replica_state().compacted_index > 0 {
-            self.machine.apply_lost_entry(snapshot_index);
+            self.machine.apply_lost_entry(loss_index);
         }
 
         let mut next_index = 1;
@@ -139,7 +144,7 @@ impl<M: Machine> GroupCore<M> {
             let next_entry = match self.first_stored_entry(next_index..snapshot_index + 1) {
                 Ok(entry) => entry,
                 Err(log::Error::CorruptEntry { index, .. }) => {
-                    self.machine.apply_lost_entry(snapshot_index);
+                    self.machine.apply_lost_entry(loss_index);
                     next_index = index + 1;
                     continue;
                 }
@@ -147,14 +152,14 @@ impl<M: Machine> GroupCore<M> {
                 Err(error) => return Err(Error::Log(log::Error::Io(error.to_string()))),
             };
             let Some(entry) = next_entry else {
-                self.machine.apply_lost_entry(snapshot_index);
+                self.machine.apply_lost_entry(loss_index);
                 break;
             };
 
             // An earlier loss counts as a gap too. Otherwise the stored entry in which a leader has
             // reported that loss would also stand for the gaps in between.
             if entry.index > next_index || partial::has_lost_content(&entry) {
-                self.machine.apply_lost_entry(snapshot_index);
+                self.machine.apply_lost_entry(loss_index);
             }
             replay_entry(
                 self.group,
@@ -265,6 +270,9 @@ impl<M: Machine> GroupCore<M> {
         self.voters = NodeId::from_numbers(&log.voters);
         self.learners = NodeId::from_numbers(&log.learners);
         self.freed_indexes.clear();
+        if repair.is_snapshot_damaged {
+            self.look_for_removed_entries_again();
+        }
 
         self.store_snapshot(writes);
         self.truncate_after(last_index, writes)?;
@@ -274,6 +282,19 @@ impl<M: Machine> GroupCore<M> {
         out.push(Effect::MembersChanged);
         out.push(Effect::SnapshotRestored);
         Ok(())
+    }
+
+    /// Makes the repair ask again for the needed entries that an earlier repair has gone on without.
+    /// It may have done so because a peer had freed them, and a rebuilt machine can need them again.
+    fn look_for_removed_entries_again(&mut self) {
+        let is_removed = |index: &u64| matches!(self.read_entry_to_verify(*index), Ok(None));
+        let removed: BTreeSet<u64> = self.lost_entry_indexes().filter(is_removed).collect();
+
+        let lost_indexes = &mut self.replica_state_mut().lost;
+        lost_indexes.retain(|index| !removed.contains(index));
+        for index in removed {
+            self.mark_unverified(index..index + 1);
+        }
     }
 
     /// Updates the replica state after the state machine was replaced. `log` describes the log of

@@ -465,6 +465,43 @@ fn a_rebuild_reports_a_loss_even_if_a_peer_has_filled_all_gaps() {
 }
 
 #[test]
+fn a_rebuild_names_its_loss_by_an_index_that_no_stored_entry_can_have_reported() {
+    let mut world = world_with_compacted_logs(30);
+    assert!(world.propose(100));
+    run(&mut world);
+    let status = world.core(NodeId(3)).status();
+    assert!(status.snapshot_index < status.applied_index);
+    rot_snapshots(&mut world, &NODES);
+
+    run(&mut world);
+    let rebuilt = world.core(NodeId(3)).machine();
+    assert_eq!(rebuilt.lost_indexes.first(), Some(&status.applied_index));
+}
+
+#[test]
+fn an_entry_that_a_rebuild_brings_back_no_longer_counts_as_lost() {
+    let mut world = world_with_compacted_logs(30);
+    restart(&mut world, LATECOMER);
+    world.crash(LATECOMER);
+    for node in [SOURCE, DAMAGED] {
+        rot(&mut world, node, RecordId::Entry(GROUP, 0, 2));
+    }
+    for _ in 0..100 {
+        name_replica_nodes(&mut world, &[SOURCE, DAMAGED]);
+        world.event(DAMAGED, Event::Tick);
+        world.settle();
+    }
+    assert!(world.core(DAMAGED).lost_entry_indexes().eq([2]));
+
+    world.open(LATECOMER);
+    rot_snapshots(&mut world, &NODES);
+    run(&mut world);
+    assert_eq!(world.core(DAMAGED).lost_entry_indexes().next(), None);
+    let stored = world.replicas[&DAMAGED].store.entry(GROUP, 0, 2);
+    assert!(stored.expect("it is repaired").is_some());
+}
+
+#[test]
 fn a_machine_that_asks_for_a_snapshot_gets_one_with_the_next_entry() {
     let mut world = filled(3);
     core(&mut world, DAMAGED).machine.needs_snapshot = true;

@@ -111,13 +111,18 @@ impl QueueReplica {
 
     /// Records which of the `damaged` entries can still be read, apart from some lost byte ranges
     /// (holes). The entry at which a salvage has begun can have no holes: after a lost snapshot,
-    /// it is the last entry that the snapshot had covered.
+    /// it is the last entry of the replica that has rebuilt the queue.
     fn find_partly_lost_entries(&mut self, damaged: &[u64]) -> Result<(), Error> {
         self.partly_lost_entries.clear();
         let salvage_since = self.machine().base().salvage_start_index;
+        let applied_index = self.shell.status().applied_index;
         let mut log = LogReader::new(&mut self.shell);
         for &index in damaged {
-            if let Some(entry) = log.entry_with_holes(index)
+            if index > applied_index {
+                // That replica had a longer log. New messages will get this index, so it must not
+                // be reported as lost.
+                self.partly_lost_entries.insert(index, Vec::new());
+            } else if let Some(entry) = log.entry_with_holes(index)
                 && (!entry.lost_ranges.is_empty() || salvage_since == Some(index))
             {
                 self.partly_lost_entries.insert(index, entry.lost_ranges);

@@ -112,6 +112,12 @@ pub trait Machine: 'static {
     /// must keep the entry.
     fn is_live(&self, index: u64) -> bool;
 
+    /// Whether the machine has recorded that the whole entry at `index` is lost, although that
+    /// entry still counts as live.
+    fn has_recorded_loss_of(&self, _index: u64) -> bool {
+        false
+    }
+
     /// The indexes of the entries that log compaction must keep, as ascending ranges that do not
     /// overlap.
     fn live_index_ranges(&self) -> Vec<Range<u64>>;

@@ -352,6 +352,10 @@ impl Machine for AnyMachine {
         (**self).is_entry_live(index)
     }
 
+    fn has_recorded_loss_of(&self, index: u64) -> bool {
+        (**self).is_entry_marked_lost(index)
+    }
+
     fn live_index_ranges(&self) -> Vec<Range<u64>> {
         (**self).live_entry_ranges()
     }

@@ -271,7 +271,7 @@ impl<M: Machine> GroupCore<M> {
         self.learners = NodeId::from_numbers(&log.learners);
         self.freed_indexes.clear();
         if repair.is_snapshot_damaged {
-            self.look_for_removed_entries_again();
+            self.verify_lost_entries_again();
         }
 
         self.store_snapshot(writes);
@@ -284,15 +284,19 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Makes the repair ask again for the needed entries that an earlier repair has gone on without.
-    /// It may have done so because a peer had freed them, and a rebuilt machine can need them again.
-    fn look_for_removed_entries_again(&mut self) {
-        let is_removed = |index: &u64| matches!(self.read_entry_to_verify(*index), Ok(None));
-        let removed: BTreeSet<u64> = self.lost_entry_indexes().filter(is_removed).collect();
+    /// Makes the repair verify the needed entries that an earlier repair has gone on without. It
+    /// may have done so because a peer had freed them, and a rebuilt machine can need them again.
+    fn verify_lost_entries_again(&mut self) {
+        let may_be_intact = |index: &u64| match self.read_entry_to_verify(*index) {
+            Ok(Some(entry)) => !partial::is_partial(&entry),
+            Ok(None) => !self.machine.has_recorded_loss_of(*index),
+            Err(_) => false,
+        };
+        let doubtful: BTreeSet<u64> = self.lost_entry_indexes().filter(may_be_intact).collect();
 
         let lost_indexes = &mut self.replica_state_mut().lost;
-        lost_indexes.retain(|index| !removed.contains(index));
-        for index in removed {
+        lost_indexes.retain(|index| !doubtful.contains(index));
+        for index in doubtful {
             self.mark_unverified(index..index + 1);
         }
     }

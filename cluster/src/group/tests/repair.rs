@@ -478,27 +478,50 @@ fn a_rebuild_names_its_loss_by_an_index_that_no_stored_entry_can_have_reported()
     assert_eq!(rebuilt.lost_indexes.first(), Some(&status.applied_index));
 }
 
-#[test]
-fn an_entry_that_a_rebuild_brings_back_no_longer_counts_as_lost() {
+/// A group in which `node` has gone on without entry 2. Only [`LATECOMER`] has that entry. It
+/// is down, and has the shortest log.
+fn world_with_a_given_up_entry(node: NodeId) -> World {
     let mut world = world_with_compacted_logs(30);
     restart(&mut world, LATECOMER);
     world.crash(LATECOMER);
-    for node in [SOURCE, DAMAGED] {
-        rot(&mut world, node, RecordId::Entry(GROUP, 0, 2));
+    assert!(world.propose(100));
+    world.settle();
+
+    for damaged in [SOURCE, DAMAGED] {
+        rot(&mut world, damaged, RecordId::Entry(GROUP, 0, 2));
     }
     for _ in 0..100 {
-        name_replica_nodes(&mut world, &[SOURCE, DAMAGED]);
-        world.event(DAMAGED, Event::Tick);
+        core(&mut world, node).set_possible_replica_nodes(vec![SOURCE, DAMAGED]);
+        world.event(node, Event::Tick);
         world.settle();
     }
-    assert!(world.core(DAMAGED).lost_entry_indexes().eq([2]));
+    assert!(world.core(node).lost_entry_indexes().eq([2]));
+    world
+}
 
-    world.open(LATECOMER);
-    rot_snapshots(&mut world, &NODES);
+#[test]
+fn an_entry_that_a_rebuild_brings_back_no_longer_counts_as_lost() {
+    // One of these rebuilds the machine, and the other one copies it.
+    for node in [SOURCE, DAMAGED] {
+        let mut world = world_with_a_given_up_entry(node);
+        world.open(LATECOMER);
+        rot_snapshots(&mut world, &NODES);
+        run(&mut world);
+
+        assert_eq!(world.core(node).lost_entry_indexes().next(), None);
+        let stored = world.replicas[&node].store.entry(GROUP, 0, 2);
+        assert!(stored.expect("it is repaired").is_some());
+    }
+}
+
+#[test]
+fn a_replica_with_a_damaged_snapshot_waits_for_nobody_because_of_a_recorded_loss() {
+    let mut world = world_with_a_given_up_entry(DAMAGED);
+    rot_snapshots(&mut world, &[DAMAGED]);
+    core(&mut world, DAMAGED).machine.recorded_loss = Some(2);
+
     run(&mut world);
-    assert_eq!(world.core(DAMAGED).lost_entry_indexes().next(), None);
-    let stored = world.replicas[&DAMAGED].store.entry(GROUP, 0, 2);
-    assert!(stored.expect("it is repaired").is_some());
+    assert!(!world.core(DAMAGED).is_repairing());
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub(super) struct Tape {
     pub(super) lost_indexes: Vec<u64>,
     /// Whether the machine asks for a snapshot. Only a test sets this.
     pub(super) needs_snapshot: bool,
+    /// The live entry whose loss the machine has recorded. Only a test sets this.
+    pub(super) recorded_loss: Option<u64>,
 }
 
 impl Machine for Tape {
@@ -82,6 +84,10 @@ impl Machine for Tape {
 
     fn is_live(&self, index: u64) -> bool {
         self.live.contains_key(&index)
+    }
+
+    fn has_recorded_loss_of(&self, index: u64) -> bool {
+        self.recorded_loss == Some(index)
     }
 
     fn live_index_ranges(&self) -> Vec<Range<u64>> {

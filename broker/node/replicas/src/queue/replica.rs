@@ -839,7 +839,7 @@ impl QueueReplica {
     fn start_leading(&mut self, now_ms: u64) -> Result<(), Error> {
         let term = self.term;
         tracing::debug!(queue = %self.queue.name, term, "became the leader");
-        self.propose_removing_lost_messages()?;
+        self.propose_removing_lost_messages(now_ms)?;
 
         // A replica that has replayed its log may have queued deliveries of messages that were
         // removed long ago. Drop those deliveries.

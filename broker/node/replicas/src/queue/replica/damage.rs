@@ -69,7 +69,7 @@ impl QueueReplica {
 
     /// Proposes that the machine removes the messages of which no replica has an intact copy.
     /// Called when this replica becomes the leader.
-    pub(super) fn propose_removing_lost_messages(&mut self) -> Result<(), Error> {
+    pub(super) fn propose_removing_lost_messages(&mut self, now_ms: u64) -> Result<(), Error> {
         let machine = self.shell.core().machine();
         let losses_before = machine.base().losses;
         let salvage_since = machine.base().salvage_start_index;
@@ -77,6 +77,7 @@ impl QueueReplica {
         let mut lost: Vec<u64> = self.core().lost_entry_indexes().filter(is_new).collect();
         if let Some(index) = salvage_since {
             lost.push(index);
+            self.extend_log_to(index, now_ms);
         }
         lost.sort_unstable();
 
@@ -109,6 +110,21 @@ impl QueueReplica {
         Ok(())
     }
 
+    /// Proposes ticks until the log has an entry at `index`, where a salvage has begun. The log can
+    /// be shorter if another replica has rebuilt the queue.
+    ///
+    /// A later rebuild then begins its salvage at a higher index. So the report that ends this
+    /// salvage cannot end that one, and the numbers of dead letters do not go back.
+    fn extend_log_to(&mut self, index: u64, now_ms: u64) {
+        let tick = [encode_system_batch(&Command::Tick)];
+        for _ in self.shell.status().last_index..index {
+            if self.shell.propose(&tick, now_ms).is_err() {
+                // Another replica is taking over.
+                return;
+            }
+        }
+    }
+
     /// Records which of the `damaged` entries can still be read, apart from some lost byte ranges
     /// (holes). The entry at which a salvage has begun can have no holes: after a lost snapshot,
     /// it is the last entry of the replica that has rebuilt the queue.
@@ -119,8 +135,7 @@ impl QueueReplica {
         let mut log = LogReader::new(&mut self.shell);
         for &index in damaged {
             if index > applied_index {
-                // That replica had a longer log. New messages will get this index, so it must not
-                // be reported as lost.
+                // That replica had a longer log. The entry at this index is new, and is not lost.
                 self.partly_lost_entries.insert(index, Vec::new());
             } else if let Some(entry) = log.entry_with_holes(index)
                 && (!entry.lost_ranges.is_empty() || salvage_since == Some(index))

@@ -20,7 +20,7 @@
 //! events            = group:u64 recovery_epoch:u64 term:u64 applied:u64 credit:u32
 //!                     refused:u32 (first:u64 len:u32)*
 //!                     replies:u32 (seq:u64 len:u32 queue.Reply)*
-//!                     deliveries:u32 delivery*
+//!                     deliveries:u32 delivery* [numbering_id:u64 unless it is 0]
 //! delivery          = consumer:u32 delivery_id:u64 seq:u64 get_seq:u64 flags:u8
 //!                     acquired:u32 failed:u32 len:u32 (publish-payload | chunk)
 //! chunk             = first:u64 messages:u32 entries:u16 time_ms:u64 last:u64 entry*
@@ -45,7 +45,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 pub use self::broadcast::{MessageRange, PayloadId, coalesced_message_ranges, message_ranges};
 pub use self::chunk::StreamChunkHeader;
-pub use self::events::{Delivery, Events};
+pub use self::events::{Delivery, Events, numbering_epoch};
 pub use self::peek::{
     BatchSummary, is_ack_only, is_settlement_only, may_be_throttled, peek_batch_summary,
     peek_read_command, reads_ready_messages,
@@ -206,6 +206,7 @@ const KIND_ROOM: u8 = 33;
 const KIND_APPEND: u8 = 34;
 const KIND_CLOCK_LAG: u8 = 35;
 const KIND_ACT: u8 = 36;
+const KIND_KNOWN_DAMAGE: u8 = 37;
 
 /// How a consumer's session settles messages that were delivered to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -317,8 +318,8 @@ impl NumberRange {
 /// duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageOrigin {
-    /// Identifies the source queue: its Raft group id, or after a forced recovery a number that is
-    /// derived from that id. The three highest bits are flags.
+    /// Identifies the source queue: its Raft group id, or a number that is derived from that id and
+    /// the queue's [`numbering_epoch`]. The three highest bits are flags.
     pub source_group: u64,
     /// The message's number in the source queue. Dead-lettered messages are counted separately,
     /// from 1.
@@ -736,6 +737,9 @@ pub enum Command<'a> {
     /// Removes the dead-lettered messages with these numbers, which the queue has kept for
     /// forwarding, and says why they leave (system command).
     RemoveDeadLetters(RemovalReason, Vec<NumberRange>),
+    /// Begins a batch that reports lost entries. A queue that has met other damage than this one
+    /// goes on salvaging its log after that report (system command).
+    KnownDamage(queue::KnownDamage),
     /// The log entries with these indexes (ascending) are lost on every replica: the queue removes
     /// their messages (system command).
     EntriesLost(Vec<NumberRange>),
@@ -1074,6 +1078,7 @@ impl<'a> Command<'a> {
                     .ok_or(Error::Invalid("exit"))?;
                 Self::RemoveDeadLetters(*exit, decode_ranges(payload)?)
             }
+            KIND_KNOWN_DAMAGE => Self::KnownDamage(decode_protobuf(payload, "known damage")?),
             KIND_ENTRIES_LOST => Self::EntriesLost(decode_ranges(payload)?),
             KIND_PARTS_LOST => {
                 let index = take_u64(&mut payload, "index")?;

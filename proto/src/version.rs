@@ -48,6 +48,9 @@ pub const AUDIT_TRAIL: u16 = 2;
 pub const OPERATOR_COMMANDS: u16 = 2;
 /// From this version on, a virtual host may have a policy for each of thousands of queues.
 pub const MANY_POLICIES: u16 = 2;
+/// From this version on, a queue's leader says which damage it knows of when it reports a loss, and
+/// the numbers of a queue's messages before and after a loss can be told apart.
+pub const KNOWN_DAMAGE: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
 /// For tests of rolling upgrades: a node that supports this version stands in for the next build.

@@ -7,13 +7,16 @@ use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 use std::{fs, thread};
 
+use serde_json::json;
 use warren_tests::amqp::fallible::{Event, Tags};
 use warren_tests::amqp::method::QueueBind;
-use warren_tests::amqp::shorthand::drain;
+use warren_tests::amqp::shorthand::{drain, until_ready};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
 use warren_tests::load::{await_confirms, cluster_with, declare, open, publish, publisher};
 
 const QUEUE: &str = "rots";
+/// The destination of shovels from [`QUEUE`].
+const TARGET: &str = "target";
 const COUNT: u64 = 60;
 /// The sizes of bodies. Only the large ones lie in blob files, and so many of them cause two
 /// snapshots.
@@ -284,6 +287,96 @@ fn a_single_node_loses_only_the_damaged_messages_and_says_so() {
         .ctl(0, &["explain_queue", QUEUE])
         .expect("the node runs");
     assert!(explained.contains("has lost 2 log entries"), "{explained}");
+    cluster.finish();
+}
+
+/// Empties [`TARGET`] until the last of these messages has come. All others must have come too.
+#[track_caller]
+fn assert_shovel_moves(cluster: &Cluster, numbers: Range<u64>) {
+    let mut moved = BTreeSet::new();
+    await_some("the last message is moved", PATIENCE, || {
+        moved.extend(get_all(cluster, 0, TARGET));
+        let has_last = moved.contains(&label(numbers.end - 1));
+        has_last.then_some(()).ok_or_else(|| format!("{moved:?}"))
+    });
+    let mut missing: Vec<u64> = numbers.collect();
+    missing.retain(|number| !moved.contains(&label(*number)));
+    assert_eq!(missing, [0; 0]);
+}
+
+/// The messages after the lost one get their predecessors' numbers, which the target has seen.
+#[test]
+fn a_shovel_moves_all_intact_messages_of_a_queue_that_has_lost_an_entry() {
+    const TAKEN: u64 = 3;
+    const MOVED: u64 = 10;
+    let shovel = |cluster: &Cluster, name: &str, count: u64| {
+        let shovel = json!({
+            "src-uri": "amqp://", "src-queue": QUEUE, "dest-uri": "amqp://", "dest-queue": TARGET,
+            "src-delete-after": count,
+        });
+        cluster
+            .ctl(0, &["set_parameter", "shovel", name, &shovel.to_string()])
+            .expect("the node runs");
+    };
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.start_single();
+    declare(&cluster, &[(QUEUE, "quorum"), (TARGET, "quorum")]);
+    fill(&cluster, 0..COUNT, MEDIUM);
+
+    let mut client = cluster.login(0).attempt().expect("the node serves");
+    let channel = client.channel();
+    for _ in 0..TAKEN {
+        client.get(channel, QUEUE, true).expect("the queue is full");
+    }
+    shovel(&cluster, "before", MOVED);
+    await_some("the shovel has deleted itself", PATIENCE, || {
+        let shovels = cluster.rows(0, &["list_parameters"])?;
+        shovels
+            .is_empty()
+            .then_some(())
+            .ok_or_else(|| format!("{shovels:?}"))
+    });
+    until_ready(&mut client, channel, TARGET, MOVED as u32);
+    drop(client);
+
+    stop(&mut cluster, true);
+    rot(&cluster, 0, 1);
+    start(&mut cluster);
+    shovel(&cluster, "after", COUNT);
+    assert_shovel_moves(&cluster, TAKEN..COUNT);
+    assert!(cluster.log(0).contains("no replica has an intact copy"));
+    cluster.finish();
+}
+
+#[test]
+fn a_shovel_skips_nothing_in_a_stream_that_has_renumbered_its_messages() {
+    let mut cluster = Cluster::prepare(&[]);
+    cluster.start_single();
+    declare(&cluster, &[(QUEUE, "stream"), (TARGET, "quorum")]);
+    // The shovel starts after this message, so only the stream has a copy of it.
+    fill(&cluster, 0..1, MEDIUM);
+    let shovel = json!({
+        "src-uri": "amqp://", "src-queue": QUEUE, "dest-uri": "amqp://", "dest-queue": TARGET,
+        "src-consumer-args": {"x-stream-offset": 1},
+    });
+    cluster
+        .ctl(0, &["set_parameter", "shovel", "s", &shovel.to_string()])
+        .expect("the node runs");
+    fill(&cluster, 1..COUNT, MEDIUM);
+    assert_shovel_moves(&cluster, 1..COUNT);
+
+    stop(&mut cluster, true);
+    rot(&cluster, 0, 0);
+    start(&mut cluster);
+    await_some("the stream has gone on", PATIENCE, || {
+        let explained = cluster.ctl(0, &["explain_queue", QUEUE])?;
+        explained
+            .contains("has lost")
+            .then_some(())
+            .ok_or(explained)
+    });
+    fill(&cluster, COUNT..2 * COUNT, MEDIUM);
+    assert_shovel_moves(&cluster, COUNT..2 * COUNT);
     cluster.finish();
 }
 

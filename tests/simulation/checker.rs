@@ -70,10 +70,12 @@ struct MessageGroup {
     is_answered: bool,
 }
 
-/// An entry of which every copy was damaged.
+/// The entries of a queue of which every copy was damaged.
 pub(crate) struct Destroyed {
     pub(crate) group: GroupId,
     pub(crate) is_stream: bool,
+    /// How many entries the queue may count as lost.
+    pub(crate) entries: u64,
     pub(crate) messages: BTreeSet<MessageId>,
 }
 
@@ -667,18 +669,17 @@ impl Checker {
     pub(crate) fn queue(&mut self, node: NodeId, replica: &QueueReplica) {
         let group = replica.queue().group;
         let core = replica.core();
-        let destroyed = self
-            .destroyed
-            .as_ref()
-            .is_some_and(|destroyed| destroyed.group == group);
+        let destroyed_entries = match &self.destroyed {
+            Some(destroyed) if destroyed.group == group => destroyed.entries,
+            _ => 0,
+        };
         // A forced recovery also takes the last copy of an entry away.
-        if core.machine().base().losses.entries > u64::from(destroyed) && core.recovery_epoch() == 0
-        {
+        if core.machine().base().losses.entries > destroyed_entries && core.recovery_epoch() == 0 {
             self.fail(format!(
                 "node {node}, group {group}: an entry with an intact copy was given up"
             ));
         }
-        if destroyed
+        if destroyed_entries > 0
             && core.machine().base().salvage_start_index.is_some()
             && !std::mem::replace(&mut self.has_salvaged, true)
         {

@@ -395,6 +395,23 @@ fn random_seeds_with_lost_snapshots_violate_no_invariant() {
     assert!(sum.lost_entries > 0, "no queue was rebuilt");
 }
 
+/// Runs a tenth as many seeds, or for a fiftieth of the time.
+#[test]
+fn random_seeds_with_a_second_loss_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(
+        world::second_loss::SEEDS.start + first,
+        count.div_ceil(10),
+        limit / 50,
+    );
+    println!(
+        "with a second loss: {done} runs, {} lost entries",
+        sum.lost_entries
+    );
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.lost_entries > 0, "no entry was lost");
+}
+
 /// Runs a tenth as many seeds, or for a twentieth of the time.
 #[test]
 fn random_seeds_with_crashing_workers_violate_no_invariant() {

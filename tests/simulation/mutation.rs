@@ -76,6 +76,8 @@ pub(crate) enum Mutation {
     DeniesCopies,
     /// A replica that is asked for all its entries sends none.
     ScansNothing,
+    /// A leader's report of a loss does not say which damage the leader knows of.
+    OmitsKnownDamage,
     /// A replica never admits that it has no copy of an entry, so the others wait for it.
     NeverGivesUp,
     /// A restarted replica does not know of the entries that it has kept for an absent member.
@@ -291,7 +293,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 126] = [
+pub(crate) const ALL: [Mutation; 127] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -315,6 +317,7 @@ pub(crate) const ALL: [Mutation; 126] = [
     Mutation::BlamesData,
     Mutation::DeniesCopies,
     Mutation::ScansNothing,
+    Mutation::OmitsKnownDamage,
     Mutation::NeverGivesUp,
     Mutation::ForgetsRetained,
     Mutation::HidesLongerLog,
@@ -500,6 +503,7 @@ impl Mutation {
             Self::SkipsCorrupt => 1321,
             Self::DeniesCopies => 14,
             Self::ScansNothing => crate::world::lost_snapshots::SEEDS.start,
+            Self::OmitsKnownDamage => crate::world::second_loss::SEEDS.start,
             Self::TrustsAbsentCopies => 67,
             Self::MissesDeadline => 34,
             Self::KeepsDeadSessions => 16,

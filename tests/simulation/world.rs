@@ -49,6 +49,7 @@ mod reads;
 mod redundancy;
 pub(crate) mod scenario;
 mod seats;
+pub(crate) mod second_loss;
 pub(crate) mod sickness;
 pub(crate) mod space;
 

@@ -371,13 +371,20 @@ pub struct Base {
     pub clock_lag: ClockLag,
     /// The highest format version that the machine has seen.
     format_version: u16,
-    /// The index of the lost log entry that began the current salvage; `None` if there is no
-    /// salvage. In a *salvage*, the machine applies only the sessions' publishes and calls from the
-    /// log after a lost entry: see [`loss`].
+    /// The index of the log entry at which the current salvage began, and which a leader must
+    /// report to end it; `None` if there is no salvage. In a *salvage*, the machine applies only
+    /// the sessions' publishes and calls from the log after a lost entry: see [`loss`].
     pub salvage_start_index: Option<u64>,
-    /// Whether a salvage has ended, and the replica has yet to store a snapshot. This is not
-    /// replicated.
-    pub(crate) needs_snapshot: bool,
+    /// How many bytes of lost and damaged entries the current salvage has skipped; 0 if there is no
+    /// salvage. It grows with further damage to an entry that was damaged already.
+    salvage_skipped_bytes: u64,
+    /// Whether the replica has to store a snapshot once its salvage has ended, because the report
+    /// that ends it does not tell all of the damage. This is not replicated.
+    needs_snapshot_after_salvage: bool,
+    /// Changes when the queue goes on after a salvage or with a truncated log; 0 before that. Its
+    /// messages and dead letters may then have the numbers that others had before, so whoever
+    /// recognizes them by their numbers must compare this id too.
+    pub numbering_id: u64,
     /// The log entries and messages that the queue has lost since it was created.
     pub losses: Losses,
     /// Event counts since the queue was created.
@@ -417,7 +424,9 @@ impl Base {
             clock_lag: ClockLag::default(),
             format_version: version::OLDEST_SUPPORTED,
             salvage_start_index: None,
-            needs_snapshot: false,
+            salvage_skipped_bytes: 0,
+            needs_snapshot_after_salvage: false,
+            numbering_id: 0,
             losses: Losses::default(),
             totals: Totals::default(),
             totals_at_replica_start: Totals::default(),

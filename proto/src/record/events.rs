@@ -50,6 +50,8 @@ pub struct Delivery {
     pub earlier_delivery_count: u32,
     /// How many earlier deliveries of the message failed.
     pub failed_delivery_count: u32,
+    /// The [`Events::numbering_id`] of the events with which this delivery came.
+    pub numbering_id: u64,
     /// A publish payload, which [`StoredMessage::decode`](super::StoredMessage::decode) reads, or a
     /// [chunk](super::StreamChunkHeader) of a stream.
     pub payload: Bytes,
@@ -77,6 +79,18 @@ pub struct Events {
     pub replies: Vec<(u64, queue::Reply)>,
     /// Messages for consumers, in the order in which they must be delivered.
     pub deliveries: Vec<Delivery>,
+    /// Changes when the queue goes on without a part of its log; 0 before that. Only set with
+    /// deliveries. See [`numbering_epoch`].
+    pub numbering_id: u64,
+}
+
+/// A number that changes whenever a queue may have given the numbers of its earlier messages to
+/// other ones: with a forced recovery, and when it goes on without a part of its log. It is 0
+/// before either.
+pub fn numbering_epoch(recovery_epoch: u64, numbering_id: u64) -> u64 {
+    // Spreads a change of the id over all bits, so that a change of the epoch does not cancel it.
+    const ODD_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+    recovery_epoch ^ numbering_id.wrapping_mul(ODD_FACTOR)
 }
 
 impl Events {
@@ -112,13 +126,18 @@ impl Events {
         for delivery in &self.deliveries {
             delivery.encode(out);
         }
+
+        // Older format versions have no such id, and allow nothing after the deliveries.
+        if self.numbering_id != 0 {
+            out.put_u64_le(self.numbering_id);
+        }
     }
 
     /// Decodes what [`Events::encode`] wrote. The payloads of deliveries are slices of `bytes`, not
     /// copies.
     ///
     /// # Errors
-    /// If `bytes` is truncated, has an invalid field, or goes on after the last delivery.
+    /// If `bytes` is truncated, has an invalid field, or goes on after the last field.
     pub fn decode(bytes: &Bytes) -> Result<Self> {
         let input = &mut &bytes[..];
         let mut events = Self {
@@ -148,6 +167,12 @@ impl Events {
             events.deliveries.push(Delivery::decode(input, bytes)?);
         }
 
+        if !input.is_empty() {
+            events.numbering_id = take_u64(input, "numbering id")?;
+            for delivery in &mut events.deliveries {
+                delivery.numbering_id = events.numbering_id;
+            }
+        }
         if !input.is_empty() {
             return Err(Error::Invalid("end of events"));
         }
@@ -228,6 +253,7 @@ impl Delivery {
             is_early: flags & FLAG_EARLY != 0,
             earlier_delivery_count,
             failed_delivery_count,
+            numbering_id: 0,
             payload,
         })
     }

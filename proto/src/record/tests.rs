@@ -148,7 +148,9 @@ proptest! {
         ready: u64,
         payloads in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..64), 0..5),
     ) {
+        let numbering_id = ready % 2;
         let events = Events {
+            numbering_id,
             group: GroupId(5),
             recovery_epoch: 7,
             term: 2,
@@ -165,6 +167,7 @@ proptest! {
                 is_early: n > 1,
                 earlier_delivery_count: 3,
                 failed_delivery_count: 1,
+                numbering_id,
                 payload: payload.into(),
             }).collect(),
         };

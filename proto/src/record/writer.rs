@@ -7,10 +7,11 @@ use super::{
     BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_ACT, KIND_APPEND, KIND_ATTACH, KIND_CALL,
     KIND_CANCEL, KIND_CHANGE_BACKUP, KIND_CLOCK_LAG, KIND_CONFIGURE, KIND_DELETE,
     KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT,
-    KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE,
-    KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS,
-    KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT,
-    KIND_TICK, KIND_WRITTEN, LONG_PREFIX_LEN, NumberRange, Outcome, Publish, SessionId,
+    KIND_KNOWN_DAMAGE, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN,
+    KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE, KIND_READ,
+    KIND_REMOVE_DEAD_LETTERS, KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM, KIND_SESSION_DOWN,
+    KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN, LONG_PREFIX_LEN, NumberRange, Outcome,
+    Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -163,6 +164,7 @@ impl BatchWriter {
             Command::RemoveDeadLetters(exit, ranges) => {
                 self.put_command_with_ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges);
             }
+            Command::KnownDamage(damage) => self.put_protobuf_command(KIND_KNOWN_DAMAGE, damage),
             Command::EntriesLost(ranges) => {
                 self.put_command_with_ranges(KIND_ENTRIES_LOST, &[], ranges)
             }

@@ -85,7 +85,7 @@ impl World {
     }
 
     /// Whether all nodes have an intact replica again, and none of them salvages its log.
-    fn is_rebuilt(&self, group: GroupId) -> bool {
+    pub(super) fn is_rebuilt(&self, group: GroupId) -> bool {
         let is_done = |replica: &&QueueReplica| {
             let core = replica.core();
             let is_salvaging = core.machine().base().salvage_start_index.is_some();
@@ -121,6 +121,7 @@ impl World {
         self.checker.expect_salvage(Destroyed {
             group,
             is_stream: self.options.stream,
+            entries: 1,
             messages: Default::default(),
         });
         for id in NODES {

@@ -74,6 +74,8 @@ pub(crate) enum Scenario {
     LostDeclaration,
     /// All nodes lose a queue's snapshot. The queue must be rebuilt from the entries of all nodes.
     LostSnapshots,
+    /// A queue salvages its log twice. Settlements from between must not remove other messages.
+    SecondLoss,
     /// A light load, and no fault. A message must cost one entry.
     Counts,
     /// Nodes start with wrong clocks. No message may expire or fall due early.
@@ -100,6 +102,7 @@ impl Scenario {
             _ if super::gaps::SEEDS.contains(&seed) => Some(Self::Gaps),
             _ if super::lost_declaration::SEEDS.contains(&seed) => Some(Self::LostDeclaration),
             _ if super::lost_snapshots::SEEDS.contains(&seed) => Some(Self::LostSnapshots),
+            _ if super::second_loss::SEEDS.contains(&seed) => Some(Self::SecondLoss),
             _ if super::bridges::streams::SEEDS.contains(&seed) => Some(Self::StreamShovel),
             _ if sickness::SEEDS.contains(&seed) => Some(Self::Sickness),
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
@@ -227,6 +230,9 @@ impl Scenario {
             }
             Self::LostSnapshots => {
                 return super::lost_snapshots::run(options, &drawn, seed, mutation, verbose);
+            }
+            Self::SecondLoss => {
+                return super::second_loss::run(options, &drawn, seed, mutation, verbose);
             }
             Self::Dormancy => {
                 return super::dormancy::run(options, &drawn, seed, mutation, verbose);
@@ -443,6 +449,7 @@ impl World {
         self.checker.expect_salvage(Destroyed {
             group,
             is_stream,
+            entries: 1,
             messages,
         });
         let mut is_in_snapshot = false;

@@ -292,6 +292,12 @@ fn apply_system_batch(
                     ArrivingMessage::decode(index, offset, payload, batch.speculation).ok();
                 machine.apply_call(None, 0, request, message.as_ref(), out)?;
             }
+            Some(Ok(Command::KnownDamage(known))) => {
+                machine
+                    .base_mut()
+                    .restart_salvage_unless_damage_is(known, index);
+            }
+            Some(Ok(Command::RemoveDeadLetters(..))) if machine.base().must_ignore_numbers() => {}
             Some(Ok(command)) => machine.apply_system_command(command, out)?,
             Some(Err(_)) | None => return Err(MalformedCommand),
         }

@@ -110,6 +110,7 @@ impl Effect {
                 is_early,
                 earlier_delivery_count: acquired_count,
                 failed_delivery_count: failed_count,
+                numbering_id: events.numbering_id,
                 payload: consumer_annotations
                     .and_then(|modified| modified.annotate_payload(&payload))
                     .unwrap_or(payload),

@@ -9,9 +9,11 @@
 //! ones come back. The next leader ends the salvage. That ends all sessions, and marks all messages
 //! as redelivered.
 //!
-//! The numbers in later settlements mean the messages that this salvage has found. After more
-//! damage, a second pass over the same entries would find other ones. So each replica stores a
-//! snapshot when a salvage ends.
+//! The numbers in later settlements mean the messages that this salvage has found. If a restart
+//! applies the same entries again after more damage, it finds other messages. So a leader's report
+//! says which damage the leader knew of, and does not end a salvage that has met more: see
+//! [`Command::KnownDamage`]. Other queues may have seen the same numbers for other messages: see
+//! [`Base::numbering_id`].
 //!
 //! If only parts of an entry are lost (its *holes*), the same goes for the messages in those parts:
 //! see [`Command::PartsLost`].
@@ -20,9 +22,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use warren_proto::machine::Meta;
+use warren_proto::queue::KnownDamage;
 use warren_proto::record::{
     Command, NumberRange, RemovalReason, for_each_intact_command, overlaps_damaged_range,
 };
+use warren_proto::version;
 
 use super::{Base, Effect, LogEntry, LogRef, MachineRules, MessageMachine, entries, sessions};
 
@@ -30,6 +34,9 @@ use super::{Base, Effect, LogEntry, LogRef, MachineRules, MessageMachine, entrie
 /// log index, shifted left by this many bits, is higher than every dead-letter number used up to
 /// that entry.
 const DEAD_LETTERS_PER_ENTRY_BITS: u32 = 20;
+
+/// The size with which a wholly lost entry counts as skipped. No entry is larger.
+const LOST_ENTRY_BYTES: u64 = u32::MAX as u64;
 
 /// The log entries and messages that a queue has lost since it was created, because no replica had
 /// an intact copy.
@@ -56,6 +63,13 @@ pub enum LostData<'a> {
         /// The lost byte ranges of the entry's payload.
         holes: &'a [Range<usize>],
     },
+}
+
+impl Losses {
+    /// Whether the queue may have lost anything.
+    pub(super) fn is_any(&self) -> bool {
+        self.entries > 0 || self.may_be_truncated
+    }
 }
 
 impl LostData<'_> {
@@ -89,6 +103,12 @@ impl Base {
     /// *salvage*: the machine takes the publishes from the following entries, and ignores most
     /// other commands of sessions.
     pub fn record_lost_entry_and_salvage(&mut self, index: u64) {
+        self.begin_salvage(index);
+        self.count_skipped_bytes(LOST_ENTRY_BYTES);
+    }
+
+    /// Counts the entry at `index` as lost, and begins a salvage there unless one is running.
+    fn begin_salvage(&mut self, index: u64) {
         if self.salvage_start_index != Some(index) {
             self.losses.entries += 1;
         }
@@ -100,9 +120,63 @@ impl Base {
             .skip_numbers_below(index << DEAD_LETTERS_PER_ENTRY_BITS);
     }
 
+    fn count_skipped_bytes(&mut self, bytes: u64) {
+        if self.format_version >= version::KNOWN_DAMAGE {
+            self.salvage_skipped_bytes = self.salvage_skipped_bytes.saturating_add(bytes);
+        } else {
+            // A snapshot of this version cannot store the count.
+            self.needs_snapshot_after_salvage = true;
+        }
+    }
+
+    /// Whether the replica should store a snapshot now, because a salvage has ended whose report
+    /// does not tell all of its damage. Returns true only once for such a salvage.
+    pub(crate) fn take_snapshot_request(&mut self) -> bool {
+        self.salvage_start_index.is_none() && std::mem::take(&mut self.needs_snapshot_after_salvage)
+    }
+
+    /// Whether commands that name dead letters or a stream's messages by number are ignored. In a
+    /// salvage, those numbers may mean other ones than when the command was written.
+    pub(crate) fn must_ignore_numbers(&self) -> bool {
+        self.salvage_start_index.is_some() && self.format_version >= version::KNOWN_DAMAGE
+    }
+
+    /// Gives the queue a [`Base::numbering_id`] that it has never had.
+    fn begin_new_numbering(&mut self) {
+        // The time stands still while the clock is behind. The term goes back with an old store.
+        if self.format_version >= version::KNOWN_DAMAGE {
+            self.numbering_id = self.now_ms ^ self.term.reverse_bits();
+        }
+    }
+
+    /// The damage that this machine has met in its log, for a leader's report of a loss.
+    pub fn known_damage(&self) -> KnownDamage {
+        KnownDamage {
+            entries: self.losses.entries,
+            skipped_bytes: self.salvage_skipped_bytes,
+        }
+    }
+
+    /// Prepares for the report of a loss in the entry at `report_index`, whose leader has `known`
+    /// of this damage. If the machine has met other damage, its salvage begins again at that entry.
+    /// Only a later report can then end it.
+    pub(crate) fn restart_salvage_unless_damage_is(
+        &mut self,
+        known: KnownDamage,
+        report_index: u64,
+    ) {
+        let Some(start_index) = self.salvage_start_index else {
+            return;
+        };
+        if known != self.known_damage() {
+            // The salvage of a rebuilt queue begins at the end of its log, after all reports.
+            self.salvage_start_index = Some(start_index.max(report_index));
+        }
+    }
+
     /// Whether this command of the leader ends the salvage of the log, because it reports the lost
     /// entry with which the salvage began.
-    pub(crate) fn is_salvage_ended_by(&self, command: &Command<'_>) -> bool {
+    pub fn is_salvage_ended_by(&self, command: &Command<'_>) -> bool {
         let Some(first_lost) = self.salvage_start_index else {
             return false;
         };
@@ -123,13 +197,20 @@ pub(crate) fn apply_damaged_entry(
     holes: &[Range<usize>],
     out: &mut Vec<Effect>,
 ) {
-    machine.base_mut().record_lost_entry_and_salvage(meta.index);
+    machine.base_mut().begin_salvage(meta.index);
     let entry = LogEntry {
         meta,
         payload: &[],
         lost_byte_ranges: Some(holes),
     };
     machine.begin_entry(&entry, out);
+
+    let mut skipped_bytes = payload.len();
+    for_each_intact_command(payload, holes, |batch| {
+        skipped_bytes -= batch.encoded_commands.len();
+    });
+    machine.base_mut().count_skipped_bytes(skipped_bytes as u64);
+
     for_each_intact_command(payload, holes, |batch| {
         entries::apply_batches(machine, meta.index, std::iter::once(Ok(batch)), out);
     });
@@ -137,7 +218,8 @@ pub(crate) fn apply_damaged_entry(
 }
 
 /// Whether this command of a session is still applied while the machine salvages the log after a
-/// lost entry. `Call` commands are, so a call must never name a message by its number.
+/// lost entry. `Call` commands are, so the machine itself must ignore a call that names a message
+/// by its number.
 #[inline]
 pub(crate) fn is_applied_during_salvage(command: &Command<'_>) -> bool {
     matches!(
@@ -179,7 +261,9 @@ fn end_salvage(machine: &mut impl MachineRules, out: &mut Vec<Effect>) {
 
     let base = machine.base_mut();
     base.salvage_start_index = None;
-    base.needs_snapshot = true;
+    base.salvage_skipped_bytes = 0;
+    base.needs_snapshot_after_salvage |= base.format_version < version::KNOWN_DAMAGE;
+    base.begin_new_numbering();
 }
 
 /// Removes the messages in the lost byte ranges of the log entry at `index`.
@@ -194,8 +278,7 @@ pub(crate) fn remove_messages_in_holes(
         .map(|hole| hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize)
         .collect();
 
-    // If this entry began the current salvage, `record_lost_entry_and_salvage` has counted it
-    // already.
+    // If a loss in this entry began the current salvage, `begin_salvage` has counted it already.
     if machine.base().salvage_start_index != Some(index)
         && has_messages_in_holes(machine, index, &holes)
     {
@@ -213,7 +296,9 @@ pub(crate) fn remove_messages_of_lost_entries(
     out: &mut Vec<Effect>,
 ) {
     if entries.is_empty() {
-        machine.base_mut().losses.may_be_truncated = true;
+        let base = machine.base_mut();
+        base.losses.may_be_truncated = true;
+        base.begin_new_numbering();
     }
     handle_lost_data(machine, LostData::Entries(entries), out);
 }

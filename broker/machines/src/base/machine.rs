@@ -370,6 +370,6 @@ impl Machine for AnyMachine {
     }
 
     fn take_snapshot_request(&mut self) -> bool {
-        std::mem::take(&mut self.base_mut().needs_snapshot)
+        self.base_mut().take_snapshot_request()
     }
 }

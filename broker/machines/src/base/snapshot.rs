@@ -301,6 +301,10 @@ impl Base {
             out.put(self.totals.removed.of_later_reasons());
             out.put_list(self.dead_letters.moves());
         }
+        if self.format_version >= version::KNOWN_DAMAGE && self.losses.is_any() {
+            out.put(self.salvage_skipped_bytes);
+            out.put(self.numbering_id);
+        }
     }
 
     /// Reads and checks what [`Base::write_header`] has written.
@@ -330,6 +334,10 @@ impl Base {
             while let Some((number, operators_move)) = input.take_list_item()? {
                 self.dead_letters.restore_move(number, operators_move)?;
             }
+        }
+        if self.format_version >= version::KNOWN_DAMAGE && self.losses.is_any() {
+            self.salvage_skipped_bytes = input.take()?;
+            self.numbering_id = input.take()?;
         }
 
         let losses = self.losses;

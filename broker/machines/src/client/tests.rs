@@ -124,6 +124,7 @@ fn delivery(consumer: u32, delivery_id: u64) -> Delivery {
         get_seq_or_previous_offset: 0,
         redelivered: false,
         is_early: false,
+        numbering_id: 0,
         earlier_delivery_count: 0,
         failed_delivery_count: 0,
         payload: Bytes::new(),

@@ -481,13 +481,14 @@ impl Queue {
     }
 
     /// The sender id under which other queues deduplicate the messages that this queue forwards to
-    /// them. The id changes with a forced recovery, because this queue may have lost part of its
-    /// log, and then reuses the sequence numbers of its messages and dead letters.
-    pub fn forwarding_sender_id(&self, recovery_epoch: u64) -> u64 {
+    /// them. The id changes with the [`numbering_epoch`](warren_proto::record::numbering_epoch),
+    /// because a queue that has lost part of its log reuses the numbers of its messages and dead
+    /// letters.
+    pub fn forwarding_sender_id(&self, numbering_epoch: u64) -> u64 {
         let flag_bits = MessageOrigin::FORWARDED_FLAG
             | MessageOrigin::FROM_HIDDEN_QUEUE_FLAG
             | MessageOrigin::AT_LEAST_ONCE_FLAG;
-        let number = (self.group.get() ^ recovery_epoch.rotate_left(32)) & !flag_bits;
+        let number = (self.group.get() ^ numbering_epoch.rotate_left(32)) & !flag_bits;
         if self.purpose == QueuePurpose::ProtocolStore {
             number | MessageOrigin::FROM_HIDDEN_QUEUE_FLAG
         } else {

@@ -1,5 +1,7 @@
 //! Runtime parameters, and the checkpoint that a shovel keeps in its parameter.
 
+use std::num::NonZeroU64;
+
 use serde::{Deserialize, Serialize};
 use warren_model::name::VhostName;
 use warren_proto::{GroupId, version};
@@ -124,6 +126,10 @@ pub struct StreamStart {
     pub group: Option<GroupId>,
     /// When the shovel began to read the stream, in seconds since 1970.
     pub time_s: u64,
+    /// The [`Base::numbering_id`](crate::base::Base::numbering_id) of a local stream, to which the
+    /// checkpoint's offset belongs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub numbering_id: Option<NonZeroU64>,
 }
 
 impl Landmarks {

@@ -967,6 +967,139 @@ fn check_credit(consumer: &Consumer) {
     }
 }
 
+/// Applies entries 1 to 4, which have two publishes each. `lost_messages` says for each entry how
+/// many of its last messages are lost; with 3, the whole entry is.
+fn machine_after_damage(lost_messages: [usize; 4]) -> QueueMachine {
+    let session = SessionId {
+        node: NodeId(1),
+        incarnation: 1,
+        id: 1,
+    };
+    let mut machine = QueueMachine::new(Config::default());
+    for (index, lost) in (1..).zip(lost_messages) {
+        let mut batch = BatchWriter::new(session, 2 * index - 1);
+        for _ in 0..2 {
+            batch.publish(&Publish {
+                properties: &[0, 0],
+                ..Publish::default()
+            });
+        }
+        let payload = batch.finish();
+        let mut holes: Vec<_> = warren_proto::record::message_ranges(&payload)
+            .map(|message| message.range)
+            .collect();
+        holes.drain(..2_usize.saturating_sub(lost));
+
+        match lost {
+            0 => machine.apply(&meta(index), &payload, &mut Vec::new()),
+            3 => machine.base_mut().record_lost_entry_and_salvage(index),
+            _ => machine.apply_damaged_entry(&meta(index), &payload, &holes, &mut Vec::new()),
+        }
+        machine =
+            QueueMachine::restore(machine.base().declared_config.clone(), &machine.snapshot())
+                .expect("its own snapshot");
+    }
+    machine
+}
+
+#[test]
+fn a_report_does_not_end_a_salvage_that_has_met_more_damage() {
+    // The report in entry 5 names entry 2. Its leader knew of the first damage.
+    let after_report = |known, actual| {
+        let mut report = BatchWriter::new(SessionId::SYSTEM, 0);
+        let known = machine_after_damage(known).base().known_damage();
+        report.push(&Command::KnownDamage(known));
+        report.push(&Command::PartsLost(2, Vec::new()));
+        let mut machine = machine_after_damage(actual);
+        machine.apply(&meta(5), &report.finish(), &mut Vec::new());
+        machine
+    };
+
+    for damage in [[0, 1, 0, 0], [0, 3, 0, 0], [0, 3, 1, 3]] {
+        let machine = after_report(damage, damage);
+        assert_eq!(machine.base().salvage_start_index, None, "{damage:?}");
+        assert_ne!(machine.base().numbering_id, 0);
+    }
+    for (known, actual) in [
+        ([0, 0, 0, 0], [0, 3, 0, 0]),
+        ([0, 1, 0, 0], [0, 2, 0, 0]),
+        ([0, 1, 0, 0], [0, 3, 0, 0]),
+        ([0, 3, 0, 0], [0, 3, 0, 1]),
+        ([0, 3, 0, 0], [0, 3, 3, 0]),
+        ([0, 3, 0, 0], [3, 3, 0, 0]),
+        ([0, 3, 1, 0], [0, 3, 2, 0]),
+    ] {
+        let machine = after_report(known, actual);
+        assert_eq!(machine.base().salvage_start_index, Some(5), "{actual:?}");
+    }
+}
+
+#[test]
+fn only_a_salvage_with_uncounted_damage_asks_for_a_snapshot() {
+    // Before its first entry, a machine has the oldest format version.
+    for (lost_index, asks) in [(1, true), (2, false)] {
+        let mut machine = QueueMachine::new(Config::default());
+        let tick = warren_proto::record::encode_system_batch(&Command::Tick);
+        for index in 1..lost_index {
+            machine.apply(&meta(index), &tick, &mut Vec::new());
+        }
+        machine.base_mut().record_lost_entry_and_salvage(lost_index);
+        assert!(!machine.base_mut().take_snapshot_request());
+
+        let report = Command::PartsLost(lost_index, Vec::new());
+        let report = warren_proto::record::encode_system_batch(&report);
+        machine.apply(&meta(5), &report, &mut Vec::new());
+        assert_eq!(machine.base_mut().take_snapshot_request(), asks);
+        assert!(!machine.base_mut().take_snapshot_request());
+    }
+}
+
+#[test]
+fn a_queue_with_a_truncated_log_has_a_new_numbering_id_each_time() {
+    let mut machine = machine_after_damage([0; 4]);
+    let report = warren_proto::record::encode_system_batch(&Command::EntriesLost(Vec::new()));
+    let mut ids = BTreeSet::from([machine.base().numbering_id]);
+    for index in [5, 6] {
+        machine.apply(&meta(index), &report, &mut Vec::new());
+        machine =
+            QueueMachine::restore(machine.base().declared_config.clone(), &machine.snapshot())
+                .expect("its own snapshot");
+        assert!(ids.insert(machine.base().numbering_id));
+    }
+}
+
+#[test]
+fn a_salvage_ignores_the_removal_of_dead_letters() {
+    let mut machine = machine_after_damage([0, 3, 0, 0]);
+    machine.base_mut().config = Config {
+        settings: Arguments {
+            len_max: Some(0),
+            dead_letter_exchange: Some("letters".into()),
+            ..Arguments::default()
+        },
+        ..Config::default()
+    };
+    let tick = warren_proto::record::encode_system_batch(&Command::Tick);
+    machine.apply(&meta(5), &tick, &mut Vec::new());
+    assert_eq!(machine.base().dead_letter_count(), 6);
+
+    let (first, _) = machine
+        .base()
+        .dead_letters_from(0)
+        .next()
+        .expect("it has six");
+    let letters = vec![NumberRange { first, len: 6 }];
+    let removal = Command::RemoveDeadLetters(RemovalReason::DeadLettered, letters);
+    let removal = warren_proto::record::encode_system_batch(&removal);
+    machine.apply(&meta(6), &removal, &mut Vec::new());
+    assert_eq!(machine.base().dead_letter_count(), 6);
+
+    let report = warren_proto::record::encode_system_batch(&Command::PartsLost(2, Vec::new()));
+    machine.apply(&meta(7), &report, &mut Vec::new());
+    machine.apply(&meta(8), &removal, &mut Vec::new());
+    assert_eq!(machine.base().dead_letter_count(), 0);
+}
+
 #[test]
 fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
     let session = SessionId {
@@ -1026,9 +1159,7 @@ fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
         first: 2,
         len: 1,
     }]));
-    assert!(!machine.base().needs_snapshot);
     machine.apply(&meta(8), &end, &mut effects);
-    assert!(machine.base().needs_snapshot);
     assert_eq!(machine.live_entry_ranges(), [3..4, 5..6, 7..8]);
     assert_eq!(
         (

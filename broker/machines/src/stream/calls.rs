@@ -57,6 +57,7 @@ impl StreamMachine {
     ) {
         let limits = self.name_limits(names_bytes);
         match request {
+            Kind::StoreOffset(_) | Kind::Truncate(_) if self.base.must_ignore_numbers() => {}
             Kind::StoreOffset(stored) => {
                 self.stored_offsets.set(&stored.name, stored.number, limits)
             }
@@ -97,6 +98,11 @@ impl StreamMachine {
         request: &Kind,
         out: &mut Vec<Effect>,
     ) {
+        // The offsets of a salvage get their numbering id when it ends, and the session ends too.
+        if self.base.must_ignore_numbers() {
+            return;
+        }
+
         let value = match request {
             Kind::StoreOffset(_) | Kind::Release(_) => return,
             Kind::QueryOffset(name) | Kind::ResetOffset(name) => self.stored_offsets.get(name),
@@ -113,6 +119,7 @@ impl StreamMachine {
             first: self.stream_index.first_offset(),
             last: self.stream_index.last_publish_offset(),
             next: self.stream_index.next_offset(),
+            numbering_id: self.base.numbering_id,
         };
         let reply = ReplyKind::Answer(answer.encode_to_vec().into());
         self.base.push_reply(slot, seq, reply, out);

@@ -750,6 +750,33 @@ fn a_resumed_restore_does_not_take_a_refused_message_for_stored() {
 }
 
 #[test]
+fn a_salvage_ignores_offsets_that_consumers_have_stored() {
+    let mut machine = StreamMachine::new(Config::default());
+    let store_offset = |machine: &mut StreamMachine, index: u64| {
+        let offset = queue::NamedNumber {
+            name: "reader".into(),
+            number: index,
+        };
+        let request = StreamRequest {
+            kind: Some(queue::stream_request::Kind::StoreOffset(offset)),
+            names_bytes: 1 << 20,
+        };
+        let mut batch = BatchWriter::new(session(index), 1);
+        batch.push(&Command::Call {
+            offset: 0,
+            payload: &[],
+            request: &request.encode_to_vec(),
+        });
+        machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
+    };
+
+    store_offset(&mut machine, 1);
+    machine.base_mut().record_lost_entry_and_salvage(2);
+    store_offset(&mut machine, 3);
+    assert_eq!(machine.stored_offsets.get("reader"), Some(1));
+}
+
+#[test]
 fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
     const HOUR_MS: u64 = 3_600_000;
     let mut config = Config::default();

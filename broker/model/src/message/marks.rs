@@ -98,11 +98,11 @@ impl Scope {
 
 impl MessageName {
     /// Names the message with this `number` in the queue with this `group`. A queue may use its
-    /// numbers again after a forced recovery, which changes its `recovery_epoch`.
-    pub fn new(group: GroupId, recovery_epoch: u64, number: MessageNumber) -> Self {
+    /// numbers again in another [`numbering_epoch`](warren_proto::record::numbering_epoch).
+    pub fn new(group: GroupId, numbering_epoch: u64, number: MessageNumber) -> Self {
         Self(hash_parts(&[
             &group.get().to_le_bytes(),
-            &recovery_epoch.to_le_bytes(),
+            &numbering_epoch.to_le_bytes(),
             &number.get().to_le_bytes(),
         ]))
     }

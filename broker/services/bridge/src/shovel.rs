@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -296,11 +297,22 @@ async fn set_stream_start(
     let starts_at_end = arguments
         .get(STREAM_OFFSET)
         .is_none_or(|start| start.as_str() == Some("next"));
-    if is_first_start
-        && starts_at_end
-        && let Some(group) = group
+    if let Some(group) = group
+        && let Some(answer) = query_offsets(connector, group).await?
     {
-        checkpoint.offset = query_next_offset(connector, group).await?;
+        let numbering_id = NonZeroU64::new(answer.numbering_id);
+        let start = checkpoint.stream.as_mut().expect("the start is pinned");
+        if is_first_start {
+            // Unlike a start time, an offset does not depend on any clock.
+            checkpoint.offset = starts_at_end.then_some(answer.next);
+        } else if start.numbering_id != numbering_id {
+            tracing::warn!(
+                bridge = run.assignment.bridge.connection_name(),
+                "a shovel reads its stream from the start: the stream has lost a part of its log"
+            );
+            checkpoint.offset = Some(0);
+        }
+        start.numbering_id = numbering_id;
     }
     run.resume_state
         .send_modify(|memory| memory.checkpoint = checkpoint);
@@ -404,10 +416,9 @@ fn rewind_if_stream_deleted(run: &RunningBridge, shovel: &Shovel, error: &Error)
     });
 }
 
-/// Asks a local stream for the offset that its next message will have. Unlike a start time, an
-/// offset does not depend on any clock. `None` if the cluster's format version is too old for this
-/// request.
-async fn query_next_offset(connector: Connector<'_>, group: GroupId) -> Result<Option<u64>> {
+/// Asks a local stream for its offsets and their numbering. `None` if the cluster's format version
+/// is too old for this request.
+async fn query_offsets(connector: Connector<'_>, group: GroupId) -> Result<Option<StreamAnswer>> {
     if connector.context.catalog().format_version() < version::STREAM_PROTOCOL {
         return Ok(None);
     }
@@ -427,7 +438,7 @@ async fn query_next_offset(connector: Connector<'_>, group: GroupId) -> Result<O
         Ok(_) | Err(_) => None,
     };
     let answer = answer.ok_or_else(|| Error::new("the source stream does not answer"))?;
-    Ok(Some(answer.next))
+    Ok(Some(answer))
 }
 
 /// Sets the consumer's `arguments` so that it starts where the shovel's first consumer of the
@@ -450,6 +461,7 @@ fn pin_stream_start(
             source,
             group,
             time_s: clock::now_ms() / 1_000,
+            numbering_id: None,
         });
         return;
     };
@@ -457,6 +469,7 @@ fn pin_stream_start(
     // The stream was deleted and declared again, so all its messages are new.
     if start.group != group {
         start.group = group;
+        start.numbering_id = None;
         checkpoint.offset = Some(0);
         checkpoint.landmarks = Landmarks::default();
     }

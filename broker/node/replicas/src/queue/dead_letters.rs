@@ -43,6 +43,7 @@ use warren_machines::metadata::{Catalog, Queue, QueuePurpose, ReadLease, View};
 use warren_model::exchange::STEPS_BEFORE_YIELD_MAX;
 use warren_proto::record::{
     BatchWriter, Command, MessageOrigin, NumberRange, RemovalReason, SessionEnd, SessionId,
+    numbering_epoch,
 };
 use warren_session::session::{CrashImpact, LeaderCache, OutputBacklog, QueueClients};
 
@@ -645,10 +646,9 @@ impl PublisherSession {
 
         let machine = pass.source.machine();
         let oldest = machine.base().dead_letters_from(0).next();
+        let epoch = numbering_epoch(pass.source.recovery_epoch(), machine.base().numbering_id);
         let origin = MessageOrigin {
-            source_group: pass
-                .queue
-                .forwarding_sender_id(pass.source.recovery_epoch()),
+            source_group: pass.queue.forwarding_sender_id(epoch),
             message_number,
             resend_low_watermark: oldest.map_or(message_number, |(oldest_id, _)| oldest_id),
         };

@@ -64,6 +64,8 @@ pub(super) struct Outbox {
     /// The number of the group's latest forced recovery. Sent with all events, as
     /// [`Events::recovery_epoch`].
     pub(super) recovery_epoch: u64,
+    /// Sent with all deliveries, as [`Events::numbering_id`].
+    pub(super) numbering_id: u64,
 }
 
 /// The result of reading a message: `None` if it is gone, and pending while it is being fetched.
@@ -127,6 +129,7 @@ impl Outbox {
             stream_delivery_count: 0,
             session_credit_bytes: 0,
             recovery_epoch: 0,
+            numbering_id: 0,
         }
     }
 
@@ -265,7 +268,9 @@ impl Outbox {
         if session.node == self.directory.node() {
             self.local_burst_bytes += bytes;
         }
+        let numbering_id = self.numbering_id;
         let buffer = self.buffer_for(session, term);
+        buffer.events.numbering_id = numbering_id;
         effect.add_to_events(&mut buffer.events, payload);
         buffer.payload_bytes += bytes;
         buffer.is_empty = false;

@@ -124,6 +124,8 @@ pub struct QueueReplica {
     /// The queue's loss counters from before this leader proposed to drop lost messages. `None` if
     /// no such proposal is waiting to be applied.
     loss_counts_before_removal: Option<Losses>,
+    /// The start of the salvage whose end this replica has proposed in its time as the leader.
+    reported_salvage_index: Option<u64>,
     /// The running read of the metadata, without which a repair gives nothing up.
     metadata_read_for_repair: Option<oneshot::Receiver<Outcome>>,
     /// The log entries that this leader has found partly lost, each with its lost byte ranges.
@@ -368,6 +370,7 @@ impl QueueReplica {
             || self.has_unproposed_commands()
             || self.must_step_down()
             || self.has_unreported_log_loss
+            || self.has_unreported_salvage()
             || self.local_read_ticks_left > 0
     }
 
@@ -576,7 +579,10 @@ impl QueueReplica {
     fn drive(&mut self, now_ms: u64) -> Result<(), Error> {
         self.transfer_leadership_if_due(now_ms)?;
         self.report_unreachable_nodes(now_ms);
-        self.report_possible_log_loss();
+        self.report_possible_log_loss(now_ms);
+        if self.has_unreported_salvage() {
+            self.propose_removing_lost_messages(now_ms)?;
+        }
         self.propose_and_handle_outputs(now_ms)?;
 
         // Each call sends only a limited number of dead letters, so that they do not hold up other
@@ -647,6 +653,7 @@ impl QueueReplica {
             self.shell.poll(&mut self.raft_outputs)?;
             self.update_credit();
             self.outbox.recovery_epoch = self.core().recovery_epoch();
+            self.outbox.numbering_id = self.machine().base().numbering_id;
             if !self.raft_outputs.is_empty() {
                 let outputs = std::mem::take(&mut self.raft_outputs);
                 self.handle_raft_outputs(outputs, now_ms)?;

@@ -19,7 +19,7 @@ use warren_machines::metadata::{Catalog, Kind};
 use warren_model::message::content::DeliveryContent;
 use warren_model::message::marks::MessageName;
 use warren_model::output::Output;
-use warren_proto::record::{Delivery, NumberRange, Outcome, StreamChunkHeader};
+use warren_proto::record::{Delivery, NumberRange, Outcome, StreamChunkHeader, numbering_epoch};
 use warren_proto::version;
 
 use super::activity::Activity;
@@ -174,7 +174,8 @@ fn add_marks(
     let marking = queue.and_then(|queue| queue.settings.marking());
     if marking.is_some() || content.has_passed_deduplicating_exchange() {
         let recovery_epoch = queue.map_or(0, |queue| queue.recovery_epoch());
-        let name = MessageName::new(group, recovery_epoch, delivery.number);
+        let epoch = numbering_epoch(recovery_epoch, delivery.numbering_id);
+        let name = MessageName::new(group, epoch, delivery.number);
         content.add_marks(name, marking);
     }
 }

@@ -66,6 +66,10 @@ pub(super) struct Backlog {
     /// After a restore from a backup: the number of the last delivery whose packet id the client
     /// may still hold for a message that the backup lacks. Otherwise 0.
     last_possibly_reused_number: u64,
+    /// The same after a salvage of the store's log, which numbers the deliveries anew. Snapshots
+    /// have this at the end of the store's state.
+    #[serde(skip)]
+    pub(super) last_number_reused_by_salvage: u64,
     /// How many messages the session has not got because of a limit, or because they had QoS 0
     /// and the client was absent.
     pub(super) dropped_count: u64,
@@ -319,6 +323,18 @@ impl Backlog {
     /// id for a message that the backup lacks.
     pub(super) fn assume_packet_ids_in_use(&mut self) {
         self.last_possibly_reused_number = self.last_delivery_number + STORE_PACKET_ID_MAX;
+    }
+
+    /// Records that a salvage of the log has ended, so that the client may hold any packet id for
+    /// another message.
+    pub(super) fn assume_packet_ids_in_use_after_salvage(&mut self) {
+        self.last_number_reused_by_salvage = self.last_delivery_number + STORE_PACKET_ID_MAX;
+    }
+
+    /// Whether the client may hold the packet id of this delivery for another message.
+    pub(super) fn may_reuse_packet_id(&self, delivery_number: u64) -> bool {
+        delivery_number <= self.last_possibly_reused_number
+            || delivery_number <= self.last_number_reused_by_salvage
     }
 
     /// Whether the backlog was restored from a backup.
@@ -739,7 +755,7 @@ impl Backlog {
             qos: item.qos,
             retained_subscription_id: item.is_retained.then_some(item.subscription_id),
             is_redelivery: sent.is_redelivery,
-            may_reuse_packet_id: sent.number <= self.last_possibly_reused_number,
+            may_reuse_packet_id: self.may_reuse_packet_id(sent.number),
         };
         handout.to_effect(session, messages.get(item.message_number).log_ref)
     }
@@ -896,8 +912,8 @@ impl Backlog {
 
             self.take_in_flight_message(at, messages);
             messages.release_reference(item.message_number, removal);
-            let may_hold_id = item.qos == Qos::ExactlyOnce
-                || self.in_flight[at].number <= self.last_possibly_reused_number;
+            let may_hold_id =
+                item.qos == Qos::ExactlyOnce || self.may_reuse_packet_id(self.in_flight[at].number);
             if !may_hold_id {
                 self.in_flight.remove(at);
             }

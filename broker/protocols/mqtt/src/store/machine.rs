@@ -20,6 +20,7 @@ use warren_model::name::ClientId;
 use warren_proto::MessageNumber;
 use warren_proto::queue::{Restore, Resync};
 use warren_proto::record::{Command, RemovalReason, SessionId};
+use warren_proto::version;
 
 use super::fan_out::UnmatchedMessage;
 use super::messages::{IncomingMessage, MessageTable};
@@ -307,6 +308,16 @@ impl MachineRules for StoreMachine {
                     .remove_forwarded_messages(numbers, &mut self.messages.effects);
             }
         }
+
+        // A salvage numbers the deliveries anew, and their packet ids follow from these numbers.
+        let base = self.base();
+        if base.is_salvage_ended_by(&command) && base.stamp().version >= version::KNOWN_DAMAGE {
+            for client in self.store.clients.values_mut() {
+                if let Some(backlog) = &mut client.backlog {
+                    backlog.assume_packet_ids_in_use_after_salvage();
+                }
+            }
+        }
         apply_shared_system_command(self, command, out)
     }
 
@@ -453,11 +464,25 @@ impl MachineRules for StoreMachine {
     fn write_state(&self, out: &mut Writer, _: &SlotPositions) {
         self.messages.write_snapshot(out);
         out.put(&self.store);
+        if self.base().numbering_id != 0 {
+            for client in self.store.clients.values() {
+                if let Some(backlog) = &client.backlog {
+                    out.put(backlog.last_number_reused_by_salvage);
+                }
+            }
+        }
     }
 
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.messages.read_snapshot(input)?;
         self.store = input.take()?;
+        if self.base().numbering_id != 0 {
+            for client in self.store.clients.values_mut() {
+                if let Some(backlog) = &mut client.backlog {
+                    backlog.last_number_reused_by_salvage = input.take()?;
+                }
+            }
+        }
         let restored = self.store.finish_restore(&mut self.messages);
         ensure_valid(restored.is_ok(), "held message")?;
 

@@ -522,6 +522,39 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     }
 }
 
+#[test]
+fn after_a_salvage_a_client_may_hold_any_packet_id() {
+    let mut machine = StoreMachine::new(Config::default());
+    let session = SessionId {
+        node: NodeId(1),
+        incarnation: 1,
+        id: 1,
+    };
+    let mut batch = BatchWriter::new(session, 1);
+    push_own(&mut batch, &["connect", "x", "expiry=9"]);
+    push_own(&mut batch, &["subscribe", "k"]);
+    machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
+    let may_hold_ids = |machine: &StoreMachine| {
+        let client = machine
+            .store
+            .clients
+            .values()
+            .next()
+            .expect("it has a session");
+        let backlog = client.backlog.as_ref().expect("it has subscribed");
+        assert!(!backlog.is_restored_from_backup());
+        backlog.may_reuse_packet_id(1)
+    };
+    assert!(!may_hold_ids(&machine));
+
+    machine.base_mut().record_lost_entry_and_salvage(2);
+    let report = encode_system_batch(&Command::PartsLost(2, Vec::new()));
+    machine.apply(&meta(3), &report, &mut Vec::new());
+    assert!(may_hold_ids(&machine));
+    let restored = StoreMachine::restore(Config::default(), &machine.snapshot());
+    assert!(may_hold_ids(&restored.expect("its own snapshot")));
+}
+
 /// One line of a script. Few names and small numbers make the commands meet.
 fn line() -> impl Strategy<Value = String> {
     let message =

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use warren_codec::amqp091::ShortStr;
 use warren_machines::metadata::{Kind, Queue};
-use warren_proto::record::{MessageOrigin, Outcome as Settlement};
+use warren_proto::record::{MessageOrigin, Outcome as Settlement, numbering_epoch};
 use warren_session::internal::{
     ForwardingOptions, OutgoingMessage, QueueFilter, ReceivedMessage, Response, State,
 };
@@ -149,8 +149,9 @@ fn message_from_delivery(received: &ReceivedMessage, queue: Option<&Queue>) -> M
         amqp10_sections: content.encode_if_published_as_amqp10(),
         may_be_duplicate: delivery.redelivered,
         origin: queue.map(|queue| {
+            let epoch = numbering_epoch(queue.recovery_epoch(), delivery.numbering_id);
             MessageOrigin::for_forwarded_message(
-                queue.forwarding_sender_id(queue.recovery_epoch()),
+                queue.forwarding_sender_id(epoch),
                 delivery.number.get(),
             )
         }),

@@ -190,6 +190,7 @@ impl Model {
             | Command::ClockLag(_)
             | Command::Tick
             | Command::RemoveDeadLetters(..)
+            | Command::KnownDamage(_)
             | Command::EntriesLost(_)
             | Command::PartsLost(..)
             | Command::MessagesLost(_)

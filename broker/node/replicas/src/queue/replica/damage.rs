@@ -6,10 +6,11 @@
 use std::ops::Range;
 
 use tokio::sync::oneshot::error::TryRecvError;
-use warren_cluster::group::{Error, Event, Role};
+use warren_cluster::group::{Error, Event, ProposeError, Role};
 use warren_directory::metrics::METRICS;
 use warren_machines::metadata::Change;
-use warren_proto::record::{Command, NumberRange, encode_system_batch};
+use warren_proto::record::{BatchWriter, Command, NumberRange, SessionId, encode_system_batch};
+use warren_proto::version;
 
 use super::{LogReader, QueueReplica};
 
@@ -67,17 +68,34 @@ impl QueueReplica {
         false
     }
 
+    /// Whether this replica leads, and has yet to propose the report that ends its machine's
+    /// salvage.
+    pub(super) fn has_unreported_salvage(&self) -> bool {
+        let start_index = self.machine().base().salvage_start_index;
+        self.role == Role::Leader
+            && start_index.is_some()
+            && start_index != self.reported_salvage_index
+            && !self.core().is_repairing()
+    }
+
     /// Proposes that the machine removes the messages of which no replica has an intact copy.
-    /// Called when this replica becomes the leader.
+    /// Called when this replica becomes the leader, and again while it
+    /// [has an unreported salvage](Self::has_unreported_salvage).
     pub(super) fn propose_removing_lost_messages(&mut self, now_ms: u64) -> Result<(), Error> {
         let machine = self.shell.core().machine();
         let losses_before = machine.base().losses;
         let salvage_since = machine.base().salvage_start_index;
         let is_new = |index: &u64| !machine.is_entry_marked_lost(*index);
         let mut lost: Vec<u64> = self.core().lost_entry_indexes().filter(is_new).collect();
+        self.reported_salvage_index = None;
         if let Some(index) = salvage_since {
+            if self.extend_log_to(index, now_ms).is_err() {
+                // The leadership is being transferred. If that fails, this replica tries again.
+                self.loss_counts_before_removal = Some(losses_before);
+                return Ok(());
+            }
+            self.reported_salvage_index = Some(index);
             lost.push(index);
-            self.extend_log_to(index, now_ms);
         }
         lost.sort_unstable();
 
@@ -100,13 +118,19 @@ impl QueueReplica {
         })?;
         self.loss_counts_before_removal = Some(losses_before);
 
+        // One batch, so that no damage can part the report from the damage that it knows of.
+        let mut report = BatchWriter::new(SessionId::SYSTEM, 0);
+        if self.has_format_version(version::KNOWN_DAMAGE) {
+            report.push(&Command::KnownDamage(self.machine().base().known_damage()));
+        }
         let redelivers_settled = salvage_since.is_some();
         for (index, holes) in partly_lost {
-            self.propose_lost_parts(index, &holes, redelivers_settled);
+            report.push(&self.report_lost_parts(index, &holes, redelivers_settled));
         }
         if !lost.is_empty() {
-            self.propose_lost_entries(&lost, redelivers_settled);
+            report.push(&self.report_lost_entries(&lost, redelivers_settled));
         }
+        self.pending_batches.push(report.finish());
         Ok(())
     }
 
@@ -115,19 +139,17 @@ impl QueueReplica {
     ///
     /// A later rebuild then begins its salvage at a higher index. So the report that ends this
     /// salvage cannot end that one, and the numbers of dead letters do not go back.
-    fn extend_log_to(&mut self, index: u64, now_ms: u64) {
+    fn extend_log_to(&mut self, index: u64, now_ms: u64) -> Result<(), ProposeError> {
         let tick = [encode_system_batch(&Command::Tick)];
         for _ in self.shell.status().last_index..index {
-            if self.shell.propose(&tick, now_ms).is_err() {
-                // Another replica is taking over.
-                return;
-            }
+            self.shell.propose(&tick, now_ms)?;
         }
+        Ok(())
     }
 
     /// Records which of the `damaged` entries can still be read, apart from some lost byte ranges
-    /// (holes). The entry at which a salvage has begun can have no holes: after a lost snapshot,
-    /// it is the last entry of the replica that has rebuilt the queue.
+    /// (holes). The entry at which a salvage has begun can have no holes: it may be the last entry
+    /// of a replica that has rebuilt the queue, or an outdated report.
     fn find_partly_lost_entries(&mut self, damaged: &[u64]) -> Result<(), Error> {
         self.partly_lost_entries.clear();
         let salvage_since = self.machine().base().salvage_start_index;
@@ -146,16 +168,21 @@ impl QueueReplica {
         log.finish()
     }
 
-    /// Logs an error, and proposes the command that drops the messages in the lost byte ranges
+    /// Logs an error, and returns the command that drops the messages in the lost byte ranges
     /// (`holes`) of the entry at `index`.
-    fn propose_lost_parts(&mut self, index: u64, holes: &[Range<usize>], redelivers_settled: bool) {
+    fn report_lost_parts(
+        &self,
+        index: u64,
+        holes: &[Range<usize>],
+        redelivers_settled: bool,
+    ) -> Command<'static> {
         METRICS.lost_entries.inc();
         if holes.is_empty() {
             tracing::error!(
                 queue = %self.queue.resource(),
                 redelivers_settled,
-                "the queue was rebuilt without its snapshot: only messages of which no replica had \
-                 an intact copy are lost"
+                "the queue was rebuilt from what is left of its log: only messages of which no \
+                 replica had an intact copy are lost"
             );
         } else {
             tracing::error!(
@@ -170,16 +197,12 @@ impl QueueReplica {
             first: hole.start as u64,
             len: hole.len() as u32,
         });
-        self.pending_batches
-            .push(encode_system_batch(&Command::PartsLost(
-                index,
-                ranges.collect(),
-            )));
+        Command::PartsLost(index, ranges.collect())
     }
 
-    /// Logs an error, and proposes the command that drops all messages of the lost entries at these
+    /// Logs an error, and returns the command that drops all messages of the lost entries at these
     /// indexes.
-    fn propose_lost_entries(&mut self, indexes: &[u64], redelivers_settled: bool) {
+    fn report_lost_entries(&self, indexes: &[u64], redelivers_settled: bool) -> Command<'static> {
         METRICS.lost_entries.inc_by(indexes.len() as u64);
         tracing::error!(
             queue = %self.queue.resource(),
@@ -191,13 +214,13 @@ impl QueueReplica {
         for &index in indexes {
             NumberRange::append_number(&mut ranges, index);
         }
-        self.pending_batches
-            .push(encode_system_batch(&Command::EntriesLost(ranges)));
+        Command::EntriesLost(ranges)
     }
 
     /// Tells the operator and the machine if the queue's only replica has gone on with a store that
-    /// may have lost entries.
-    pub(super) fn report_possible_log_loss(&mut self) {
+    /// may have lost entries. Nothing else is proposed before that, because new messages may get
+    /// the numbers of lost ones.
+    pub(super) fn report_possible_log_loss(&mut self, now_ms: u64) {
         if !self.has_unreported_log_loss || !self.directory.is_metadata_caught_up() {
             return;
         }
@@ -215,8 +238,8 @@ impl QueueReplica {
             "the queue may have lost messages: its only store was old or damaged"
         );
         METRICS.truncated_queues.inc();
-        self.pending_batches
-            .push(encode_system_batch(&Command::EntriesLost(Vec::new())));
+        let report = encode_system_batch(&Command::EntriesLost(Vec::new()));
+        self.begin_first_entry_with(report, now_ms);
     }
 
     /// Whether the state machine has yet to remove messages that this leader has found lost. Until

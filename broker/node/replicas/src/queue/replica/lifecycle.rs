@@ -242,6 +242,7 @@ impl QueueReplica {
             session_check_deadlines_ms: Vec::new(),
             unreachable_nodes: Default::default(),
             loss_counts_before_removal: None,
+            reported_salvage_index: None,
             metadata_read_for_repair: None,
             partly_lost_entries: BTreeMap::new(),
             has_unreported_log_loss: false,

@@ -107,7 +107,7 @@ impl QueueReplica {
     /// Records when to try again for the others.
     pub(super) fn propose_due_entries(&mut self, now_ms: u64) {
         self.next_proposal.propose_at_ms = None;
-        if self.role != Role::Leader || self.must_step_down() {
+        if self.role != Role::Leader || self.must_step_down() || self.has_unreported_log_loss {
             return;
         }
         if self.try_defer_acks(now_ms) {
@@ -317,6 +317,14 @@ impl QueueReplica {
         self.add_to_entry(batches, now_ms);
     }
 
+    /// Begins this leader's first entry with the system batch `first`, even if the machine has
+    /// overdue work. The waiting urgent batches follow, such as a change of the settings.
+    pub(super) fn begin_first_entry_with(&mut self, first: Bytes, now_ms: u64) {
+        let mut batches = vec![first];
+        batches.extend(self.pending_batches.take_urgent(usize::MAX));
+        self.add_to_entry(batches, now_ms);
+    }
+
     /// The timestamp that a log entry would get now, in the Raft group's time. `now_ms` is this
     /// node's clock.
     pub fn next_entry_timestamp_ms(&mut self, now_ms: u64) -> u64 {
@@ -329,7 +337,7 @@ impl QueueReplica {
     fn has_unlogged_clock_lag(&mut self, now_ms: u64) -> bool {
         if self.has_unapplied_commands()
             || self.machine().base().is_deleted
-            || !self.can_record_clock_lag()
+            || !self.has_format_version(version::CLOCK_LAG)
         {
             return false;
         }
@@ -337,11 +345,11 @@ impl QueueReplica {
         lag_ms.is_some() && lag_ms != self.machine().base().clock_lag.lag_ms()
     }
 
-    /// Whether the cluster's format version has the command that records a clock lag.
-    fn can_record_clock_lag(&self) -> bool {
+    /// Whether this leader may propose the commands that came with this format version.
+    pub(super) fn has_format_version(&self, version: u16) -> bool {
         let agreed_version = self.io.versions.cluster_version();
         let machine_version = self.machine().base().stamp().version;
-        agreed_version.max(machine_version) >= version::CLOCK_LAG
+        agreed_version.max(machine_version) >= version
     }
 
     /// Lets the group's time catch up with the cluster time, if it lags and the jump is harmless.
@@ -361,7 +369,7 @@ impl QueueReplica {
         }
 
         let is_log_outdated = lag_ms != recorded_ms || follows_correction;
-        if !is_log_outdated || !self.can_record_clock_lag() {
+        if !is_log_outdated || !self.has_format_version(version::CLOCK_LAG) {
             return None;
         }
         Some(encode_system_batch(&Command::ClockLag(ClockLag {

@@ -176,7 +176,7 @@ impl Base {
 
     /// Whether this command of the leader ends the salvage of the log, because it reports the lost
     /// entry with which the salvage began.
-    pub fn is_salvage_ended_by(&self, command: &Command<'_>) -> bool {
+    pub(crate) fn is_salvage_ended_by(&self, command: &Command<'_>) -> bool {
         let Some(first_lost) = self.salvage_start_index else {
             return false;
         };

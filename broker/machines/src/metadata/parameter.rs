@@ -126,10 +126,10 @@ pub struct StreamStart {
     pub group: Option<GroupId>,
     /// When the shovel began to read the stream, in seconds since 1970.
     pub time_s: u64,
-    /// The [`Base::numbering_id`](crate::base::Base::numbering_id) of a local stream, to which the
-    /// checkpoint's offset belongs.
+    /// The [`numbering_epoch`](warren_proto::record::numbering_epoch) of a local stream, to which
+    /// the checkpoint's offset belongs; `None` for epoch 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub numbering_id: Option<NonZeroU64>,
+    pub numbering_epoch: Option<NonZeroU64>,
 }
 
 impl Landmarks {

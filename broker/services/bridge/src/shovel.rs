@@ -16,7 +16,7 @@ use warren_directory::one_shot::ask_queue;
 use warren_machines::metadata::arguments::parse_age_ms;
 use warren_machines::metadata::{Destination, Kind, Landmarks, ShovelCheckpoint, StreamStart};
 use warren_proto::queue::{StreamAnswer, StreamFrom, StreamRequest, reply, stream_request};
-use warren_proto::record::Command;
+use warren_proto::record::{Command, numbering_epoch};
 use warren_proto::{GroupId, version};
 
 use crate::definition::{Bridge, BridgeKind, Shovel, ShovelEndpoint};
@@ -284,9 +284,11 @@ async fn set_stream_start(
     // A shovel that is about to move to another node must not fix its start position, so the
     // supervisor decides first.
     connector.context.wait_for_lease_decision().await;
-    let group = source
-        .local_metadata()
-        .and_then(|view| Some(view.queue(&source.uri.vhost, stream)?.group));
+    let local_stream = source.local_metadata().and_then(|view| {
+        let queue = view.queue(&source.uri.vhost, stream)?;
+        Some((queue.group, queue.recovery_epoch()))
+    });
+    let group = local_stream.map(|(group, _)| group);
 
     let mut checkpoint = run.resume_state.borrow().checkpoint;
     let is_first_start = checkpoint
@@ -297,22 +299,24 @@ async fn set_stream_start(
     let starts_at_end = arguments
         .get(STREAM_OFFSET)
         .is_none_or(|start| start.as_str() == Some("next"));
-    if let Some(group) = group
+    if let Some((group, recovery_epoch)) = local_stream
         && let Some(answer) = query_offsets(connector, group).await?
     {
-        let numbering_id = NonZeroU64::new(answer.numbering_id);
+        let epoch = NonZeroU64::new(numbering_epoch(recovery_epoch, answer.numbering_id));
         let start = checkpoint.stream.as_mut().expect("the start is pinned");
         if is_first_start {
             // Unlike a start time, an offset does not depend on any clock.
             checkpoint.offset = starts_at_end.then_some(answer.next);
-        } else if start.numbering_id != numbering_id {
+        } else if start.numbering_epoch != epoch {
             tracing::warn!(
                 bridge = run.assignment.bridge.connection_name(),
-                "a shovel reads its stream from the start: the stream has lost a part of its log"
+                "a shovel reads its stream again: the stream may have lost a part of its log"
             );
-            checkpoint.offset = Some(0);
+            // Without an offset, the shovel goes back to the time of its first start. That leaves
+            // out the history that it was not meant to move.
+            checkpoint.offset = starts_at_offset(shovel).then_some(0);
         }
-        start.numbering_id = numbering_id;
+        start.numbering_epoch = epoch;
     }
     run.resume_state
         .send_modify(|memory| memory.checkpoint = checkpoint);
@@ -391,6 +395,12 @@ fn clear_stream_position(checkpoint: &mut ShovelCheckpoint) {
     };
 }
 
+/// Whether the shovel's definition names the offset at which it starts.
+fn starts_at_offset(shovel: &Shovel) -> bool {
+    let start = shovel.consumer_arguments.get(STREAM_OFFSET);
+    start.and_then(Value::as_i64).is_some()
+}
+
 /// Resets the shovel's position in a remote stream if `error` suggests that the stream was deleted,
 /// because a new stream of that name counts its offsets from 0 again.
 fn rewind_if_stream_deleted(run: &RunningBridge, shovel: &Shovel, error: &Error) {
@@ -405,13 +415,8 @@ fn rewind_if_stream_deleted(run: &RunningBridge, shovel: &Shovel, error: &Error)
     // and leaves out the history of the old one. A shovel that has started at a numeric offset goes
     // to offset 0, because its start offset would not cover a new stream.
     let is_certain = error.has_code(ReplyCode::NotFound);
-    let starts_at_offset = shovel
-        .consumer_arguments
-        .get(STREAM_OFFSET)
-        .and_then(Value::as_i64)
-        .is_some();
     run.resume_state.send_modify(|memory| {
-        memory.checkpoint.offset = (is_certain || starts_at_offset).then_some(0);
+        memory.checkpoint.offset = (is_certain || starts_at_offset(shovel)).then_some(0);
         memory.checkpoint.landmarks.latest = None;
     });
 }
@@ -461,7 +466,7 @@ fn pin_stream_start(
             source,
             group,
             time_s: clock::now_ms() / 1_000,
-            numbering_id: None,
+            numbering_epoch: None,
         });
         return;
     };
@@ -469,7 +474,7 @@ fn pin_stream_start(
     // The stream was deleted and declared again, so all its messages are new.
     if start.group != group {
         start.group = group;
-        start.numbering_id = None;
+        start.numbering_epoch = None;
         checkpoint.offset = Some(0);
         checkpoint.landmarks = Landmarks::default();
     }

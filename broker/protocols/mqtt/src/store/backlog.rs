@@ -66,10 +66,10 @@ pub(super) struct Backlog {
     /// After a restore from a backup: the number of the last delivery whose packet id the client
     /// may still hold for a message that the backup lacks. Otherwise 0.
     last_possibly_reused_number: u64,
-    /// The same after a salvage of the store's log, which numbers the deliveries anew. Snapshots
-    /// have this at the end of the store's state.
+    /// The same after the store has gone on without a part of its log, and so numbers the
+    /// deliveries anew. Snapshots have this at the end of the store's state.
     #[serde(skip)]
-    pub(super) last_number_reused_by_salvage: u64,
+    pub(super) last_number_reused_after_loss: u64,
     /// How many messages the session has not got because of a limit, or because they had QoS 0
     /// and the client was absent.
     pub(super) dropped_count: u64,
@@ -325,16 +325,16 @@ impl Backlog {
         self.last_possibly_reused_number = self.last_delivery_number + STORE_PACKET_ID_MAX;
     }
 
-    /// Records that a salvage of the log has ended, so that the client may hold any packet id for
-    /// another message.
-    pub(super) fn assume_packet_ids_in_use_after_salvage(&mut self) {
-        self.last_number_reused_by_salvage = self.last_delivery_number + STORE_PACKET_ID_MAX;
+    /// Records that the store goes on without a part of its log, so that the client may hold any
+    /// packet id for another message.
+    pub(super) fn assume_packet_ids_in_use_after_loss(&mut self) {
+        self.last_number_reused_after_loss = self.last_delivery_number + STORE_PACKET_ID_MAX;
     }
 
     /// Whether the client may hold the packet id of this delivery for another message.
     pub(super) fn may_reuse_packet_id(&self, delivery_number: u64) -> bool {
         delivery_number <= self.last_possibly_reused_number
-            || delivery_number <= self.last_number_reused_by_salvage
+            || delivery_number <= self.last_number_reused_after_loss
     }
 
     /// Whether the backlog was restored from a backup.

@@ -20,7 +20,6 @@ use warren_model::name::ClientId;
 use warren_proto::MessageNumber;
 use warren_proto::queue::{Restore, Resync};
 use warren_proto::record::{Command, RemovalReason, SessionId};
-use warren_proto::version;
 
 use super::fan_out::UnmatchedMessage;
 use super::messages::{IncomingMessage, MessageTable};
@@ -309,16 +308,18 @@ impl MachineRules for StoreMachine {
             }
         }
 
-        // A salvage numbers the deliveries anew, and their packet ids follow from these numbers.
-        let base = self.base();
-        if base.is_salvage_ended_by(&command) && base.stamp().version >= version::KNOWN_DAMAGE {
+        let numbering_id = self.base().numbering_id;
+        apply_shared_system_command(self, command, out)?;
+
+        // The packet ids follow from the deliveries' numbers.
+        if self.base().numbering_id != numbering_id {
             for client in self.store.clients.values_mut() {
                 if let Some(backlog) = &mut client.backlog {
-                    backlog.assume_packet_ids_in_use_after_salvage();
+                    backlog.assume_packet_ids_in_use_after_loss();
                 }
             }
         }
-        apply_shared_system_command(self, command, out)
+        Ok(())
     }
 
     fn after_command(&mut self, out: &mut Vec<Effect>) {
@@ -467,7 +468,7 @@ impl MachineRules for StoreMachine {
         if self.base().numbering_id != 0 {
             for client in self.store.clients.values() {
                 if let Some(backlog) = &client.backlog {
-                    out.put(backlog.last_number_reused_by_salvage);
+                    out.put(backlog.last_number_reused_after_loss);
                 }
             }
         }
@@ -479,7 +480,7 @@ impl MachineRules for StoreMachine {
         if self.base().numbering_id != 0 {
             for client in self.store.clients.values_mut() {
                 if let Some(backlog) = &mut client.backlog {
-                    backlog.last_number_reused_by_salvage = input.take()?;
+                    backlog.last_number_reused_after_loss = input.take()?;
                 }
             }
         }

@@ -523,7 +523,7 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
 }
 
 #[test]
-fn after_a_salvage_a_client_may_hold_any_packet_id() {
+fn after_a_loss_in_the_log_a_client_may_hold_any_packet_id() {
     let mut machine = StoreMachine::new(Config::default());
     let session = SessionId {
         node: NodeId(1),
@@ -546,6 +546,11 @@ fn after_a_salvage_a_client_may_hold_any_packet_id() {
         backlog.may_reuse_packet_id(1)
     };
     assert!(!may_hold_ids(&machine));
+
+    let mut truncated = machine.clone();
+    let report = encode_system_batch(&Command::EntriesLost(Vec::new()));
+    truncated.apply(&meta(2), &report, &mut Vec::new());
+    assert!(may_hold_ids(&truncated));
 
     machine.base_mut().record_lost_entry_and_salvage(2);
     let report = encode_system_batch(&Command::PartsLost(2, Vec::new()));

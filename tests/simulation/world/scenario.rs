@@ -446,6 +446,9 @@ impl World {
                 entry.index
             )
         });
+        // The checker cannot read the partial entry that may replace this one.
+        self.checker
+            .note_salvaged_entries(std::slice::from_ref(entry));
         self.checker.expect_salvage(Destroyed {
             group,
             is_stream,

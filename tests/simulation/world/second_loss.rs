@@ -92,7 +92,7 @@ impl World {
     }
 
     /// Kills all nodes, and damages all copies of one of `entries`: either the whole
-    /// entry, or its last message. `lost` has the messages of the damaged entries, by their index.
+    /// entry, or its last message. `lost` has the lost messages, by the index of their entry.
     fn restart_with_damaged_entry(
         &mut self,
         group: GroupId,
@@ -100,19 +100,30 @@ impl World {
         lost: &mut BTreeMap<u64, BTreeSet<MessageId>>,
     ) {
         let entry = self.faults.pick(entries);
-        let is_damaged_already = lost.insert(entry.index, messages_in(entry)).is_some();
-        let is_whole_lost = is_damaged_already || self.faults.below(2) == 0;
+        let is_whole_lost = lost.contains_key(&entry.index) || self.faults.below(2) == 0;
         self.say(|| format!("entry {} rots (as a whole: {is_whole_lost})", entry.index));
-        self.checker.expect_salvage(Destroyed {
-            group,
-            is_stream: false,
-            entries: lost.len() as u64,
-            messages: lost.values().flatten().copied().collect(),
-        });
 
         let (offset, len) = publish_offsets_and_lens(payload_of(entry))
             .last()
             .expect("the entry has a publish");
+        let messages = if is_whole_lost {
+            messages_in(entry)
+        } else {
+            BTreeSet::from_iter(published_at(payload_of(entry), (offset, len)))
+        };
+        // The second salvage also misses the entries that were removed with their settled messages.
+        let entries_max = if lost.is_empty() { 1 } else { u64::MAX };
+        lost.insert(entry.index, messages);
+        // The checker cannot read the partial entry that may replace this one.
+        self.checker
+            .note_salvaged_entries(std::slice::from_ref(entry));
+        self.checker.expect_salvage(Destroyed {
+            group,
+            is_stream: false,
+            entries: entries_max,
+            messages: lost.values().flatten().copied().collect(),
+        });
+
         let message_end = ENTRY_HEADER_LEN + (offset + len) as usize;
         for id in NODES {
             self.crash(id, true);

@@ -156,6 +156,14 @@ impl<M: Machine> GroupCore<M> {
                 break;
             };
 
+            // Compaction has dropped the term of an entry that was no longer needed, but not yet
+            // the entry itself. Without that term, no other replica would accept a copy of it.
+            if entry.term != self.term_at(entry.index) {
+                self.machine.apply_lost_entry(loss_index);
+                next_index = entry.index + 1;
+                continue;
+            }
+
             // An earlier loss counts as a gap too. Otherwise the stored entry in which a leader has
             // reported that loss would also stand for the gaps in between.
             if entry.index > next_index || partial::has_lost_content(&entry) {

@@ -622,6 +622,41 @@ fn a_rebuilt_machine_has_an_entry_whose_last_holder_does_not_know_that_it_is_com
 }
 
 #[test]
+fn a_rebuilt_machine_leaves_out_a_freed_entry_whose_term_is_forgotten() {
+    let mut world = filled(1);
+    let store = world.replicas[&LATECOMER].store.clone();
+    let entry = store.entry(GROUP, 0, 2).expect("a healthy store");
+
+    // The next term frees the only entry of the first one.
+    for node in NODES {
+        restart(&mut world, node);
+    }
+    world.event(LATECOMER, Event::Campaign);
+    run(&mut world);
+    for value in [1, 4] {
+        assert!(world.propose(value));
+        run(&mut world);
+    }
+    for node in NODES {
+        compact(&mut world, node);
+    }
+
+    // The replica that rebuilds has yet to remove that entry.
+    rot_snapshots(&mut world, &NODES);
+    let leftover = Write::Append {
+        group: GROUP,
+        log_generation: 0,
+        previous_last_index: 2,
+        entries: vec![entry.expect("it was live")],
+    };
+    store.write(&[leftover], true).expect("a healthy store");
+
+    run(&mut world);
+    assert!(world.agreed());
+    assert_eq!(world.core(LATECOMER).machine().payloads, [4]);
+}
+
+#[test]
 fn what_no_replica_has_costs_only_itself() {
     for (index, values, lost) in [(2, 30, vec![2]), (30, 29, Vec::new())] {
         let mut world = filled(30);

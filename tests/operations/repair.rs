@@ -194,8 +194,9 @@ fn an_entry_is_put_together_from_copies_in_which_different_messages_are_damaged(
         let mut cluster = cluster_with_fanout(others);
         broadcast(&cluster, 4 * COUNT, 5_000);
         stop(&mut cluster, true);
-        // Not all of these can be the last of their entries.
-        for first in [2 * COUNT, 2 * COUNT + 10, 3 * COUNT] {
+        // Wherever the entries end, one of them has more damage on each node than its parity
+        // corrects.
+        for first in (2 * COUNT..3 * COUNT).step_by(6) {
             (0..3).for_each(|node| rot(&cluster, node, first + 2 * node as u64));
         }
         start(&mut cluster);
@@ -320,7 +321,8 @@ fn a_shovel_moves_all_intact_messages_of_a_queue_that_has_lost_an_entry() {
     };
     let mut cluster = Cluster::prepare(&[]);
     cluster.start_single();
-    declare(&cluster, &[(QUEUE, "quorum"), (TARGET, "quorum")]);
+    declare(&cluster, &[(QUEUE, "quorum")]);
+    declare(&cluster, &[(TARGET, "quorum")]);
     fill(&cluster, 0..COUNT, MEDIUM);
 
     let mut client = cluster.login(0).attempt().expect("the node serves");
@@ -352,7 +354,8 @@ fn a_shovel_moves_all_intact_messages_of_a_queue_that_has_lost_an_entry() {
 fn a_shovel_skips_nothing_in_a_stream_that_has_renumbered_its_messages() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.start_single();
-    declare(&cluster, &[(QUEUE, "stream"), (TARGET, "quorum")]);
+    declare(&cluster, &[(QUEUE, "stream")]);
+    declare(&cluster, &[(TARGET, "quorum")]);
     // The shovel starts after this message, so only the stream has a copy of it.
     fill(&cluster, 0..1, MEDIUM);
     let shovel = json!({
